@@ -8,7 +8,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -276,9 +276,9 @@ async def run_node(
         for note in options.notes:
             console.log(LogLine(Topic.WARN, note), began_at)
         end = await make(options, os.environ, console, began_at, meeting).run()
-        code = end.code
+        code = DO_NOT_RUN_AGAIN if end.lacks_output else end.code
         if end.is_outcome and options.outcome_file is not None:
-            await _write_outcome(options.outcome_file, in_style(code, options.exit_codes), console)
+            await _write_outcome(options.outcome_file, in_style(end.code, options.exit_codes), console)
     except (NotServing, SpawnError, CallbackFailed) as error:
         console.log(LogLine(Topic.WARN, str(error)), began_at)
         code = RUN_AGAIN
@@ -286,6 +286,7 @@ async def run_node(
         console.log(LogLine(Topic.WARN, str(error)), began_at)
         code = USAGE
     finally:
+        await console.writer.flush()
         console.close()
     # Exit here, where signals still have handlers. The event loop restores the default actions when it closes, and a
     # late SIGTERM would then replace the exit code.
@@ -300,6 +301,7 @@ async def _run_hosts(plan: Plan) -> NoReturn:
     from rdzv.node.ssh.screen import Screen
 
     screen = Screen(plan, _terminal if os.isatty(2) else None)
+    code = RUN_AGAIN
     try:
         job = SshJob(plan, screen)
         code = await job.run()
@@ -307,9 +309,8 @@ async def _run_hosts(plan: Plan) -> NoReturn:
             await _write_outcome(plan.options.outcome_file, in_style(code, plan.options.exit_codes), screen.console)
     except NotServing as error:
         screen.warn(str(error))
-        code = RUN_AGAIN
     finally:
-        screen.close()
+        code = await screen.close(code)
     os._exit(in_style(code, plan.options.exit_codes))
 
 

@@ -25,6 +25,7 @@ _PATTERNS = (
         r"()\b(?<! -m )(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|sk-|AKIA)"
         r"(?![\w-]{0,80}\.(?:py|sh)\b)[\w-]{12,}"
     ),
+    re.compile(r"(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----)[^-]+"),
 )
 # A name before its value: in an assignment, or as an option that may be an item of a list.
 _NAME = re.compile(r"""(?<![\w-])(?:([\w-]+)["']?\s*[=:]\s*|(--[\w.-]{1,80})(?:["'],)? (?!["']?-))["']?""")
@@ -48,6 +49,7 @@ _TOKEN_OF_TEXT = re.compile(
     r"(?:^|_)(?:eos|bos|eod|eot|pad|unk|mask|sep|cls|start|end|stop|special|image|patch|per"
     r"|placeholder|initializer)_token"
 )
+_OF_SERVICE = re.compile(r"(?:^|_)(?:github|gitlab|gh|slack|bot|session)_token|^(?:db_?|pg)pass$")
 _MAYBE = re.compile(r"token(?!i[sz])|key$|^use_wandb$")
 
 _OF_A_WORD = string.ascii_letters + string.digits + string.punctuation
@@ -61,6 +63,18 @@ def secret_values(environ: Mapping[str, str]) -> list[str]:
     """Return the values of the variables whose names suggest a secret. The longest is first: it may contain another."""
     found = {value.strip() for name, value in environ.items() if _is_secret_variable(name, value.strip())}
     return sorted(found, key=len, reverse=True)
+
+
+def has_secret_form(value: str) -> bool:
+    """Return whether a value is a secret under any name."""
+    return any(pattern.search(value) for pattern in _PATTERNS)
+
+
+def is_credential(name: str, value: str) -> bool:
+    """Return whether a variable is a secret beyond doubt, unlike LABEL_KEY=fine."""
+    name = name.lower()
+    is_known = (_ALWAYS.search(name) or _OF_SERVICE.search(name)) and not _PLACE.search(name)
+    return bool(is_known or (_is_secret(name, value) and _RANDOM.match(value[:EXAMINED_MAX])))
 
 
 def _is_secret_variable(name: str, value: str) -> bool:

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import signal
 import subprocess
 import termios
 import threading
@@ -21,45 +22,82 @@ from tests.support.slow import slow
 pytestmark = pytest.mark.torch(False)
 
 
-def numbered(data: bytes, workers: int) -> tuple[list[int], int]:
-    """Return how many lines of each worker arrived, and how many are reported as dropped. Each line must be whole and
-    in order."""
-    seen, dropped = [0] * workers, 0
+def numbered(data: bytes, workers: int) -> list[int]:
+    """Return how many lines of each worker arrived. Each line must be whole and in order."""
+    seen = [0] * workers
     for line in data.splitlines():
-        if note := re.fullmatch(rb"\[host\] \.\.\. (\d+) lines dropped here \.\.\.", line):
-            dropped += int(note[1])
-            continue
         found = re.fullmatch(rb"\[host:(\d)\] (\d) (\d+) (x*)", line)
         assert found, line
         rank, number = int(found[1]), int(found[3])
-        assert rank == int(found[2])
-        assert len(found[4]) == number % 150
-        assert number >= seen[rank] if dropped else number == seen[rank]
-        seen[rank] = number + 1 if not dropped else seen[rank] + 1
-    return seen, dropped
+        assert (rank, number, len(found[4])) == (int(found[2]), seen[rank], number % 150)
+        seen[rank] += 1
+    return seen
 
 
 @pytest.mark.smoke
 def test_large_outputs_of_several_workers_arrive_complete_with_whole_lines(jobs: JobHarness) -> None:
-    lines = 30_000  # of 85 bytes each, from three workers: less than a console keeps, however slow its reader is
+    lines = 30_000
     ours, theirs = os.pipe()
     launcher = start(jobs, "--nproc-per-node=3", SPEAKER, "torrent", str(lines), stdout=theirs)
     os.close(theirs)
-    assert numbered(read_all(ours), 3) == ([lines] * 3, 0)
+    assert numbered(read_all(ours), 3) == [lines] * 3
     assert launcher.ends() == 0
 
 
-def test_a_console_that_is_not_read_blocks_no_worker_and_log_files_are_complete(jobs: JobHarness) -> None:
-    lines = 240_000  # of 85 bytes each: those of one worker are more than a console keeps
+STEPS_AND_PRINTS = """
+import os, sys, rdzv
+for step in range(300):
+    rdzv.progress(step)
+    print("x" * 100_000, flush=True)
+"""
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_workers_that_wait_for_a_slow_reader_do_not_hang(jobs: JobHarness, workers: int) -> None:
+    (script := jobs.directory / "prints.py").write_text(STEPS_AND_PRINTS)
+    ours, theirs = os.pipe()
+    options = (f"--nproc-per-node={workers}", "--hang-timeout=2", "--warn-after=5")
+    launcher = start(jobs, *options, str(script), stdout=theirs)
+    os.close(theirs)
+    launcher.prints("the workers have waited .* s for the program that reads their output")
+    assert read_all(ours).count(b"x") == workers * 300 * 100_000
+    assert launcher.ends() == 0
+    assert launcher.summary() == ["job succeeded"]
+
+
+def test_a_signal_ends_a_launcher_whose_reader_reads_nothing(jobs: JobHarness) -> None:
+    ours, theirs = os.pipe()
+    outcome = jobs.directory / "outcome"
+    launcher = start(jobs, "--nproc-per-node=2", f"--outcome-file={outcome}", SPEAKER, "torrent", "9000", stdout=theirs)
+    os.close(theirs)
+    wait_for_output(jobs, 0, 1)
+    jobs.until(lambda: len(jobs.alive()) == 1, "only the launcher is left")
+    launcher.send(signal.SIGTERM)
+    assert launcher.ends() == 92
+    os.close(ours)
+
+
+@pytest.mark.parametrize("workers", [1, slow(2)])
+def test_a_full_disk_stops_no_worker_and_is_no_success(jobs: JobHarness, workers: int) -> None:
+    outcome = jobs.directory / "outcome"
+    options = (f"--nproc-per-node={workers}", f"--outcome-file={outcome}")
+    with open("/dev/full", "wb") as full:
+        launcher = start(jobs, *options, SPEAKER, "torrent", "9000", stdout=full.fileno())
+    assert launcher.ends() == 92
+    lacks = "the workers have succeeded, but stdout lacks some of their output: No space left on device"
+    assert launcher.lines()[-1] == lacks
+    assert outcome.read_text() == "0\n"
+
+
+def test_a_console_that_is_read_late_and_the_log_files_are_complete(jobs: JobHarness) -> None:
+    lines = 40_000
     ours, theirs = os.pipe()
     logs = [f"--log-dir={jobs.directory}", "--tee=1:1"]
     launcher = start(jobs, "--nproc-per-node=2", *logs, SPEAKER, "torrent", str(lines), stdout=theirs)
     os.close(theirs)
     wait_for_output(jobs, 0, 1)
-    seen, dropped = numbered(read_all(ours), 2)
+    assert numbered(read_all(ours), 2) == [lines] * 2
     assert launcher.ends() == 0
-    assert sum(seen) + dropped == 2 * lines
-    assert dropped > 0
     (log,) = jobs.directory.glob("*/attempt_0/1/stdout.log")
     assert [int(line.split()[1]) for line in log.read_bytes().splitlines()] == list(range(lines))
 
@@ -238,9 +276,12 @@ def _look(console: int) -> None:
 @pytest.mark.torch(True)
 @pytest.mark.slow
 def test_a_single_worker_writes_to_the_launchers_own_stdout(jobs: JobHarness) -> None:
-    launcher = start(jobs, SPEAKER, "streams", zygote=True)
+    ours, theirs = os.pipe()
+    launcher = start(jobs, SPEAKER, "streams", zygote=True, stdout=theirs)
+    os.close(theirs)
     assert launcher.ends() == 0
-    assert streams(jobs)["where"][1] == str(out_of(launcher.log))
+    assert streams(jobs)["where"][1] == os.readlink(f"/proc/self/fd/{ours}")
+    os.close(ours)
     assert (streams(jobs)["stdout"], streams(jobs)["stderr"]) == (False, False)
 
 

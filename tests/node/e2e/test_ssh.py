@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.system(missing()), pytest.mark.torch(False)]
 ARGUMENTS = ["two words", 'it\'s "$(touch made)"; `touch made` \\', "--hosts=x", "", "line\nbreak", "\udcff"]
 REPORTS = """
 import json, os, sys
-names = ("NCCL_MINE", "TORCH_MINE", "NAMED_TOKEN", "PLAIN", "OTHER_TOKEN", "RENDEZVOUSD_TOKEN")
+names = ("NCCL_MINE", "TORCH_MINE", "NAMED_TOKEN", "PLAIN", "HF_TOKEN", "RENDEZVOUSD_TOKEN")
 print(json.dumps([sys.executable, os.getcwd(), sys.argv[1:], [os.environ.get(name) for name in names]]))
 """
 
@@ -78,7 +78,7 @@ def test_the_hosts_get_the_python_the_folder_the_arguments_and_the_variables(job
     (hosts.folder / ".bashrc").write_text("printf 'welcome'\n")
     hosts.boot("n2")  # the head needs no sshd
     env = {"NCCL_MINE": "1", "TORCH_MINE": "a 'b'\n", "NAMED_TOKEN": "$HOME", "PLAIN": "x"}
-    env |= {"OTHER_TOKEN": "private", "RENDEZVOUSD_TOKEN": "mine"}
+    env |= {"HF_TOKEN": "private", "RENDEZVOUSD_TOKEN": "mine"}
     words = ("rdzvrun", "--hostfile=hostfile", "--env=NAMED_*", "code/reports.py", *ARGUMENTS)
     command = hosts.run(*words, env=env, directory=folder)
     assert command.ends() == 0
@@ -90,7 +90,7 @@ def test_the_hosts_get_the_python_the_folder_the_arguments_and_the_variables(job
         assert values == ["1", "a 'b'\n", "$HOME", "x", None if "n2" in prefix else "private"]
         assert token.startswith("worker.")
     assert command.summary() == ["job succeeded"]
-    assert command.printed("the hosts do not get .*OTHER_TOKEN")
+    assert command.printed("the hosts do not get .*HF_TOKEN")
     assert not command.printed("master 127|welcome|private")
     assert not list(jobs.directory.rglob("made"))
 
@@ -245,8 +245,8 @@ def test_a_job_with_an_endpoint_outlives_its_command_and_is_followed(jobs: JobHa
     ends_everywhere(jobs)
 
     late = lasting(jobs, hosts, on="n4")
-    assert late.ends() == 0
-    assert late.printed("has succeeded, so nothing starts")
+    assert late.ends() == 2
+    assert late.printed("has succeeded, and an earlier command has had that result")
     logs = list(hosts.folder.rglob("lasting.*.log"))
     assert [log.stat().st_mode & 0o777 for log in logs] == [0o600] * 3
 
@@ -304,3 +304,16 @@ def test_a_host_with_an_old_module_is_named_and_sighup_stops_nothing(jobs: JobHa
     command = hosts.run("rdzvrun", "--hosts=n1,n2", "train.py", directory=jobs.directory / "work")
     assert command.ends() == 0
     assert command.printed("^warning: n2: settings.py differs from the copy of this command")
+
+
+def test_a_host_with_an_old_script_keeps_the_job_from_starting(jobs: JobHarness, hosts: SshHosts) -> None:
+    for name, rate in (("work", 2), ("old", 1)):
+        (jobs.directory / name).mkdir()
+        (jobs.directory / name / "train.py").write_text(f"RATE = {rate}")
+    hosts.boot("n1")
+    hosts.boot("n2", before=f"mount --bind {jobs.directory}/old {jobs.directory}/work")
+    command = hosts.run("rdzvrun", "--hosts=n1,n2", "train.py", directory=jobs.directory / "work")
+    assert command.ends() == 2
+    assert command.printed("^the job does not start: the script of n2 differs from that of this command")
+    meant = ("rdzvrun", "--hosts=n1,n2", "--rdzv-conf=same_command=0", "train.py")
+    assert hosts.run(*meant, directory=jobs.directory / "work").ends() == 0

@@ -45,6 +45,9 @@ class ConsoleSink:
     def pin(self, line: bytes) -> None:
         pass
 
+    def hurry(self) -> None:
+        pass
+
     def close(self) -> None:
         pass
 

@@ -171,6 +171,13 @@ class SimStdio:
         self._node = current_node()
         self.log_dir = SimpleNamespace(path="")
         self.memory = OutputMemory()
+        self.loss = ""
+
+    def holds_workers(self) -> bool:
+        return False
+
+    def hurry(self) -> None:
+        pass
 
     async def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
         return Files({}, [""] * seat.slots, {}, {})

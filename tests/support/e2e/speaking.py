@@ -19,6 +19,7 @@ def start(
     stderr: int | None = None,
     env: Mapping[str, str] | None = None,
     zygote: bool = False,
+    is_node: bool = True,
 ) -> LauncherProcess:
     """Start `rdzvrun` as a node `host` of its own job. Without a given descriptor, its output goes to a file for each
     stream: `log` is stderr, and stdout is beside it. Workers start without a zygote unless requested, because that
@@ -27,7 +28,7 @@ def start(
     log = jobs.directory / f"{name}.err"
     with log.open("ab") as err, out_of(log).open("ab") as out:
         process = subprocess.Popen(
-            [RDZVRUN, "--node-name=host", *arguments],
+            [RDZVRUN, *["--node-name=host"] * is_node, *arguments],
             stdin=subprocess.DEVNULL,
             stdout=out if stdout is None else stdout,
             stderr=err if stderr is None else stderr,

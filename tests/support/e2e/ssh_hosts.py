@@ -65,9 +65,8 @@ class SshHosts:
     ) -> LauncherProcess:
         """Start a command on the head host, or on another one."""
         env = {"PATH": f"{self.folder}/bin:{RDZVRUN.parent}:{os.environ['PATH']}", **(env or {})}
-        return self._jobs.start(
-            on, *self.hosts[on].inside, *arguments, env=env, directory=directory or self._jobs.directory
-        )
+        inside = (*self.hosts[on].inside, "env", "--unset=HARNESS_NODE")  # each login has its own
+        return self._jobs.start(on, *inside, *arguments, env=env, directory=directory or self._jobs.directory)
 
     def processes(self, name: str) -> list[psutil.Process]:
         """Return the live processes in the network namespace of a host."""

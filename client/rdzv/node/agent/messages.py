@@ -287,6 +287,18 @@ def succeeded_unstored(wait_s: float, trouble: str) -> str:
     return f"all workers of this node succeeded; the daemon has stored nothing for {wait_s:.0f} s: {trouble}"
 
 
+def lacks_output(why: str) -> str:
+    return f"stdout lacks output of the workers: {why}"
+
+
+def succeeded_without_output(why: str) -> str:
+    return f"the workers have succeeded, but stdout lacks some of their output: {why}"
+
+
+def waits_for_reader(wait_s: float) -> str:
+    return f"the workers have waited {wait_s:.0f} s for the program that reads their output"
+
+
 def store_failed(error: str) -> str:
     return f"cannot open a bootstrap store, trying again: {error}"
 

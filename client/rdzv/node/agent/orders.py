@@ -208,6 +208,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     is_outcome: bool = False  # the code is the job's, not only this node's
     is_bad_host: bool = False  # the node leaves, because its host is bad
     has_failed: bool = False  # the outcome of the job is a failure
+    lacks_output: bool = False  # the code is 0, but this node exits with DO_NOT_RUN_AGAIN
     cause: Cause | None = None
     flush_s: float = 0.0
     last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round

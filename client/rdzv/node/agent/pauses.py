@@ -8,7 +8,7 @@ All times of a pause are seconds since the worker's last progress.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -233,6 +233,12 @@ class HangWatch(ProgressWatch):
         extend = self._extend_default if self.limits.for_rescue else self._extend_counted
         self.watches = extend(readings, found)
         return found
+
+    def excuse(self, ranks: Collection[int]) -> dict[int, Idle]:
+        """In place of `update`, while the launcher holds its workers up. All limits begin anew afterwards."""
+        self.begin_round()
+        self._after_phase = dict.fromkeys(ranks, 0.0)  # the others will need the time of a step to follow
+        return dict.fromkeys(ranks, Idle(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=Pause(works=True)))
 
     def _extend_counted(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
         """Change the limits in `found`, and return the pauses."""

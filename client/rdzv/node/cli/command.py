@@ -31,7 +31,7 @@ class Entry:
 
     def lineage(self, job: str, directory: str) -> str:
         """Return a name for this command in all attempts of a scheduler's job. `directory`: the working directory."""
-        return _digest(job, self.kind, os.path.normpath(os.path.join(directory, self.name)), *_common(self.args))
+        return digest_of(job, self.kind, os.path.normpath(os.path.join(directory, self.name)), *_common(self.args))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,12 +51,12 @@ def describe(
     """Return the command of a node. `args`: None if they may differ between nodes. `directory`: the working directory.
     `shared_run_id`: the run id, if other commands may have it too."""
     folder, name = os.path.split(os.path.normpath(os.path.join(directory, script)))
-    arguments = "" if args is None else _digest(*_common(args))
-    suffix = _digest(name, step) if step else _digest(name, arguments, folder)
+    arguments = "" if args is None else digest_of(*_common(args))
+    suffix = digest_of(name, step) if step else digest_of(name, arguments, folder)
     return Command(
-        script=_digest(name),
+        script=digest_of(name),
         arguments=arguments,
-        directory=_digest(folder),
+        directory=digest_of(folder),
         step=step,
         own_run_id="" if shared_run_id is None else f"{shared_run_id}-{suffix[:8]}",
     )
@@ -73,12 +73,12 @@ def working_directory() -> str:
 def scheduler_step(environ: Mapping[str, str]) -> str:
     """Return the id of the call of `srun` or `mpirun` that has started this node and others. Empty: there is none."""
     if environ.get("OMPI_COMM_WORLD_SIZE", "1") != "1":
-        return _digest(environ.get("PMIX_NAMESPACE", ""))
+        return digest_of(environ.get("PMIX_NAMESPACE", ""))
     several = environ.get("SLURM_STEP_NUM_TASKS", "1") != "1" or environ.get("SLURM_HET_SIZE")
     step = environ.get("SLURM_STEP_ID", "")
     if not several or not step or environ.get("SLURM_PTY_PORT"):
         return ""
-    return _digest(environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID", ""), step)
+    return digest_of(environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID", ""), step)
 
 
 def _common(args: Sequence[str]) -> Iterator[str]:
@@ -88,5 +88,6 @@ def _common(args: Sequence[str]) -> Iterator[str]:
         yield name if value.isdecimal() and _OF_NODE.fullmatch(name or before) else arg
 
 
-def _digest(*parts: str) -> str:
+def digest_of(*parts: str) -> str:
+    """Return a short text that differs if a part does."""
     return hashlib.sha256(b"".join(os.fsencode(part) + b"\0" for part in parts)).hexdigest()[:16]

@@ -48,6 +48,7 @@ class RdzvConf:
     daemon_loss_timeout_s: float | None = None  # None: never
     spare_timeout_s: float | None = None  # None: never
     submission: str | None = None
+    same_command: bool = True
     topology: str = ""
     master_port_range: tuple[int, int] | None = None
     is_host: bool | None = None  # whether this node hosts the daemon; None: see --host-daemon
@@ -103,6 +104,7 @@ _ROWS = (
     Key("daemon_loss_timeout", "daemon_loss_timeout_s", _seconds, "leave the job if no daemon answers for this time"),
     Key("spare_timeout", "spare_timeout_s", _seconds, "end a node that waits as a spare for this time"),
     Key("submission", "submission", as_name, "label that separates jobs with the same id (text)"),
+    Key("same_command", "same_command", boolean, "0: accept nodes with another script or other arguments"),
     Key("topology", "topology", as_name, "label that sorts the nodes, such as a rack (text)"),
     Key("is_host", "is_host", boolean),
     Key("token_file", "", as_file, "file with the token that the daemon requires"),

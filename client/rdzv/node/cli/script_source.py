@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import tokenize
 from collections.abc import Sequence
+from dataclasses import replace
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
@@ -13,6 +15,7 @@ from rendezvousd.common.text_files import CHARS_MAX
 
 MODULES_MAX = 500  # names that are looked up
 _IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
+_INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh")
 
 
 def sources(options: Options) -> list[str]:
@@ -23,12 +26,7 @@ def sources(options: Options) -> list[str]:
 
 def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, str]:
     """Return the texts of `sources` by their paths. `folders`: further ones in which modules are looked up."""
-    if options.module:
-        folders = ["", *folders]
-        files = _module(folders, options.training_script) | _module(folders, f"{options.training_script}.__main__")
-    else:
-        folders = [os.path.dirname(options.training_script), *folders]
-        files = {options.training_script: text} if (text := read_source(options.training_script)) else {}
+    files, folders = _first_files(options, folders)
     paths = list(files)
     seen: set[str] = set()
     for path in paths:  # it grows
@@ -39,6 +37,38 @@ def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, st
             paths += found.keys() - files.keys()
             files |= found
     return files
+
+
+def as_script(options: Options) -> Options:
+    """Return the options with the script that `--no-python` hands to a shell or to Python, if it does so."""
+    words = (word for word in options.training_script_args if not word.startswith("-"))
+    is_handed = options.no_python and _INTERPRETER.fullmatch(os.path.basename(options.training_script))
+    if is_handed and os.path.isfile(script := next(words, "")):
+        return replace(options, training_script=script)
+    return options
+
+
+def script_digest(options: Options) -> str:
+    """Return the digest of the script's text as it is now. Empty: it has no file here."""
+    options = as_script(options)
+    with suppress(OSError):  # NFS then asks its server whether another file has the script's name
+        os.scandir(os.path.dirname(options.training_script) or os.curdir).close()
+    files, _ = _first_files(options, ())
+    return text_digest(*files.values()) if files else ""
+
+
+def text_digest(*texts: str) -> str:
+    """Return a digest that is the same in any locale."""
+    return hashlib.sha256("\0".join(texts).encode(errors="replace")).hexdigest()[:16]
+
+
+def _first_files(options: Options, folders: Sequence[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the text of the script or the module by its path, and the folders in which it finds modules."""
+    name = options.training_script
+    if options.module:
+        folders = ["", *folders]
+        return _module(folders, name) | _module(folders, f"{name}.__main__"), folders
+    return {name: text} if (text := read_source(name)) else {}, [os.path.dirname(name), *folders]
 
 
 def _imported(text: str) -> list[str]:

@@ -210,18 +210,24 @@ class Launcher(NodeDriver):
                 raise errors[0] from None
             end = self._last_line()
         finally:
-            self._stop_timer()
-            await self._survey.close()
-            await self._stores.close()
-            await self._supervisor.close()
-            if self._workers is not None:
-                self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
-                await self._workers.close()
-            if self._cache is not None:
-                await self._cache.close()
-            self._daemon_log.close()
+            await self._close()
+        if self._workers is not None and (loss := self._workers.stdio.loss) and not end.code:
+            end = replace(end, text=messages.succeeded_without_output(loss), lacks_output=True)
         self._print_end(end, notes)
         return end
+
+    async def _close(self) -> None:
+        self._stop_timer()
+        await self._survey.close()
+        await self._stores.close()
+        await self._supervisor.close()
+        if self._workers is not None:
+            self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
+            await self._workers.stdio.close()
+            await self._workers.close()
+        if self._cache is not None:
+            await self._cache.close()
+        self._daemon_log.close()
 
     def _end_session(self) -> None:
         """Claim the report first, because a hosted daemon ends with its last session. Saving does not wait for it."""
@@ -310,6 +316,7 @@ class Launcher(NodeDriver):
             output=self._workers.output,
             last_lines=logs.last_lines,
             on_crash=self._read_end,
+            is_held=self._workers.stdio.holds_workers,
         )
         self._evidence = EvidenceCollector(
             self._watcher, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply
@@ -506,6 +513,10 @@ class Launcher(NodeDriver):
             return
         self._signalled_at[number] = now
         path = self._options.drain_file
+        if number in SIGNALS:
+            self._console.writer.hurry()
+            if self._workers is not None:
+                self._workers.stdio.hurry()
         if self._exit.done():
             follows_notice = number == signal.SIGTERM and before is None and self._agent.drain is not None
             if self._workers is not None and number in SIGNALS and not follows_notice:

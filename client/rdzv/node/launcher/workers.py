@@ -99,8 +99,8 @@ class Workers:
             bad_numbers=options.bad_numbers,
         )
         on_output = PrintedSteps(options.step_pattern, self.pages, warn).feed if options.step_pattern else None
-        self._stdio = Stdio(options, environ, stderr, warn, on_output)
-        self.output = self._stdio.memory
+        self.stdio = Stdio(options, environ, stderr, warn, on_output)
+        self.output = self.stdio.memory
         self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False
@@ -120,7 +120,7 @@ class Workers:
     @property
     def log_dir(self) -> str:
         """Return the directory with the log files of this run; empty: none."""
-        return self._stdio.log_dir.path
+        return self.stdio.log_dir.path
 
     async def commands(
         self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str
@@ -130,7 +130,7 @@ class Workers:
         Raises OSError, MixedReleasesError, and ValueError for a missing device. `started` must be called after it."""
         seat, survivors = order.assignment, order.survivors
         self.survivors.keep_only(survivors)
-        await self._stdio.finish(keep=survivors)
+        await self.stdio.finish(keep=survivors)
         files = await self._files(seat, address)
         if files is None:
             return None
@@ -139,7 +139,7 @@ class Workers:
         options, commands = self._options, []
         environ = {**self._environ, **self._interface_variables}
         pages = self._open_pages(seat, survivors)
-        stdio = self._stdio.open(seat, files)
+        stdio = self.stdio.open(seat, files)
         self._continued = {}
         hooks = self.hooks()
         # A worker that is started by exec gets these only beside other hooks.
@@ -188,7 +188,7 @@ class Workers:
 
     def expect(self, verdict: Verdict) -> None:
         """Note the verdict about the last round, before `commands`."""
-        self._stdio.known_error = verdict.error if verdict.is_try else 0
+        self.stdio.known_error = verdict.error if verdict.is_try else 0
         self.rescues.expect(verdict)
 
     def continue_round(self, round_uid: str) -> None:
@@ -208,7 +208,7 @@ class Workers:
 
     def save_stack(self, local_rank: int, text: str) -> None:
         """Keep the stacks of a worker that hangs, if there is a log directory. Any thread may call this."""
-        self._stdio.save_stack(local_rank, text)
+        self.stdio.save_stack(local_rank, text)
 
     async def _files(self, seat: model.Assignment, address: str) -> Files | None:
         """Choose the interfaces of a round, and create its files. Return None after `withdraw`. Raises OSError."""
@@ -235,7 +235,7 @@ class Workers:
             }
             for local_rank in range(seat.slots)
         }
-        return await self._stdio.prepare(seat, scratch, envs)
+        return await self.stdio.prepare(seat, scratch, envs)
 
     async def _scratch_dir(self) -> str:
         """Return the directory for error files and the workers' token; empty: there is none."""
@@ -285,7 +285,7 @@ class Workers:
 
     def started(self) -> None:
         """Close this process's copies of the workers' files, after the start or its failure."""
-        self._stdio.handed_over()
+        self.stdio.handed_over()
         self.survivors.connected()
         self.rescues.connected()
 
@@ -298,7 +298,7 @@ class Workers:
         if not fact.exit_code and not fact.signal and not self._options.ready_command:
             self._succeeded.add(fact.local_rank)
         else:
-            await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
+            await self.stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
             try:
                 text, victim, kind, preceding = await run_blocking(lambda: self._read_failure(fact), within_s=FILES_S)
             except TimeoutError:
@@ -349,14 +349,14 @@ class Workers:
 
     def last_errors(self) -> dict[int, str]:
         """Return the end of each worker's stderr by local rank."""
-        return {rank: self._stdio.last_bytes(rank).decode(errors="replace") for rank in range(len(self._error_files))}
+        return {rank: self.stdio.last_bytes(rank).decode(errors="replace") for rank in range(len(self._error_files))}
 
     def has_shown(self, local_rank: int, text: str) -> bool:
         """Return whether the console has shown the end of this text as stderr of this worker."""
         last = text.rstrip().rpartition("\n")[2].strip()
         if was_cut(text):
             return False  # its beginning has left the screen
-        return self._stdio.shows_errors(local_rank) and last in last_words(self._stdio.last_bytes(local_rank))
+        return self.stdio.shows_errors(local_rank) and last in last_words(self.stdio.last_bytes(local_rank))
 
     def _explain(self, local_rank: int, text: str) -> None:
         """Explain a failure that is hard to understand, once per round."""
@@ -370,15 +370,14 @@ class Workers:
         Return the held-back output of failed workers by local rank."""
         self.pages.drop(survivors)
         await self.rescues.repair()
-        folded, succeeded = await self._stdio.finish(keep=survivors), self._succeeded
+        folded, succeeded = await self.stdio.finish(keep=survivors), self._succeeded
         self._succeeded = set()
         for local_rank in succeeded & folded.keys():
             folded.pop(local_rank).unfold()
         return folded
 
     async def close(self) -> None:
-        """Remove the temporary directory, after the last round."""
-        await self._stdio.close()
+        """Remove the temporary directory, after the last round. Close `stdio` first."""
         await self.torch_events.close()
         if self._following is not None:
             self._following.cancel()
@@ -395,7 +394,7 @@ class Workers:
     def _read_failure(self, fact: WorkerExited) -> tuple[str, bool, str, str]:
         """Return the text of a failure, whether it is secondary, its kind, and the lines before it. Blocks."""
         text, victim = self._text(fact, self._error_files[fact.local_rank])
-        return text, victim, self._kind(fact), preceding_output(self._stdio.last_bytes(fact.local_rank))
+        return text, victim, self._kind(fact), preceding_output(self.stdio.last_bytes(fact.local_rank))
 
     def _text(self, fact: WorkerExited, path: str) -> tuple[str, bool]:
         """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.
@@ -403,7 +402,7 @@ class Workers:
         report = read_error_file(path) if path else None
         if report is not None and report.traceback:
             return report.traceback, report.is_secondary
-        whole = last_output(self._stdio.last_bytes(fact.local_rank, raised=fact.exit_code == _RAISED))
+        whole = last_output(self.stdio.last_bytes(fact.local_rank, raised=fact.exit_code == _RAISED))
         # The stack is in the middle of an error file, which is not read if the message is huge.
         if report is not None and report.message and not (was_cut(report.message) and exception_at(whole)):
             return report.message, report.is_secondary

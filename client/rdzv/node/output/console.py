@@ -176,7 +176,8 @@ class Console:
         for note in notes:
             self._put(note)
         kind = LineKind.OUTCOME if end.is_outcome else LineKind.BAD_HOST if end.is_bad_host else LineKind.LEFT
-        self._put(end.text, "bold red" if end.code else "green", about=LogLine(Topic.NEWS, end.text, kind=kind))
+        style = "bold red" if end.code or end.lacks_output else "green"
+        self._put(end.text, style, about=LogLine(Topic.NEWS, end.text, kind=kind))
         if end.cause is not None and end.cause.failure is not None:
             facts, *text = self._about(end.cause.failure, hung=end.cause.kind == WORKER_HUNG)
             kind = LineKind.SHOWN_ABOVE if self._is_near(end.cause.failure) else LineKind.DETAIL
@@ -186,7 +187,7 @@ class Console:
                     self._put(f"  {line}", quoted=True, about=_DETAIL)
 
     def close(self) -> None:
-        """Return when all lines are written, or no process reads them."""
+        """See Writer.close."""
         self.writer.close()
 
     def _print_wait(self, wait: Wait, now: float) -> None:

@@ -5,8 +5,8 @@
                                       ├──→ LogWriter            the same bytes
                                       └──→ the last bytes, kept for an error text and for `rdzvctl logs`
 
-A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. If the console is too slow, or the disk
-of the log files fails, lines are dropped there (see Writer and LogWriter).
+A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. The thread does not read a stream
+whose Writer is full, which slows the worker down. A terminal, and a disk of log files that fails, drop lines instead.
 """
 
 from __future__ import annotations
@@ -187,6 +187,10 @@ class Stream:
         return self._writer is not None
 
     @property
+    def must_wait(self) -> bool:
+        return self._writer is not None and self._writer.is_full
+
+    @property
     def folded(self) -> int:
         """Return the number of held-back lines."""
         return 0 if self._folding is None else self._folding.held.count(b"\n")
@@ -270,6 +274,7 @@ class Relay:
         self._epoll.register(self._wake, select.EPOLLIN)
         self._calls: deque[Callable[[], None]] = deque()
         self._streams: dict[int, Stream] = {}  # by descriptor; only the thread uses it
+        self._waiting: set[Stream] = set()  # for their writers. The epoll reports only their end
         self._over = False
         self._late: asyncio.Future[None] | None = None  # a call that the thread did not answer in time
         self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
@@ -341,13 +346,21 @@ class Relay:
             for stream in list(self._streams.values()):
                 stream.show_live(now)
                 self._forget(stream)
+            self._hold_back()
             if size > (NAP_BYTES if any(stream.is_drawn for stream in streams) else 0):
                 nap.poll(NAP_S * 1000)
         # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
 
+    def _hold_back(self) -> None:
+        waiting = {stream for stream in self._streams.values() if stream.must_wait}
+        for stream in waiting ^ self._waiting:
+            if not stream.ended:
+                self._epoll.modify(stream.fd, 0 if stream in waiting else select.EPOLLIN)
+        self._waiting = waiting
+
     def _ticks(self) -> bool:
         """Return whether a stream holds output back."""
-        return any(stream.grows or stream.folded for stream in self._streams.values())
+        return bool(self._waiting) or any(stream.grows or stream.folded for stream in self._streams.values())
 
     def _add(self, stream: Stream) -> None:
         self._streams[stream.fd] = stream

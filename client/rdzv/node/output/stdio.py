@@ -2,7 +2,8 @@
 
     shown    logged   stdout                               stderr
     yes      no       the launcher's own, if the job has   a pipe to the relay (a pseudo-terminal, if the
-                      one worker; else like stderr         launcher's own is a terminal)
+                      one worker and it is no file; else   launcher's own is a terminal)
+                      like stderr
     any      yes      a pipe to the relay                  the same
     no       no       a pipe; only its end is kept         a pipe to the relay, which keeps only its end
 
@@ -17,6 +18,8 @@ full or hangs, the next workers get error files in the launcher's temporary dire
 from __future__ import annotations
 
 import os
+import select
+import stat
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -96,7 +99,10 @@ class Stdio:
         self._host = options.node_name
         self._template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE) or None
         self._merged = same_file(1, 2)
-        self._writers = {OUT: stderr if self._merged else Writer(1, options.node_name), ERR: stderr}
+        stdout = stderr if self._merged else Writer(1, options.node_name, on_loss=self._lacks_output)
+        self._writers = {OUT: stdout, ERR: stderr}
+        mode = os.fstat(1).st_mode
+        self._has_reader = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
         self.known_error = 0  # for the streams of the next workers; see Folding
         self._relay = Relay()
         self._streams: dict[Key, Stream] = {}  # of this round
@@ -178,8 +184,9 @@ class Stdio:
         self._copies = self._copies or self._make_copies(files.filtered)
         speakers = {local_rank for (local_rank, _), routing in plan.items() if routing.shown}
         alone = len(speakers) <= 1 and self._template is None
-        # A program may pipe data to another one, which must get all of it. The relay drops lines for a slow reader.
-        may_be_direct = seat.world_size == 1 and not self._options.step_pattern and not seat.service
+        # A full disk must not end the training, so the relay writes to a file.
+        is_file = not self._has_reader and not self._writers[OUT].is_terminal
+        may_be_direct = seat.world_size == 1 and not (is_file or self._options.step_pattern or seat.service)
         if seat.is_seat:
             self.memory.begin_round(seat.round, seat.first_rank, seat.slots)
         handed = {}
@@ -209,6 +216,24 @@ class Stdio:
         handed, self._handed = self._handed, []
         for fd in handed:
             os.close(fd)
+
+    def holds_workers(self) -> bool:
+        """Return whether a worker that prints must wait for the reader of the console."""
+        if self.memory.lacks_stdout and self._has_reader and not select.select((), (1,), (), 0)[1]:
+            return True
+        return any(writer.is_full for writer in self._writers.values())
+
+    def hurry(self) -> None:
+        """See Writer.hurry."""
+        self._writers[OUT].hurry()
+
+    @property
+    def loss(self) -> str:
+        """Why stdout lacks output of the workers. Empty: it does not."""
+        return self._writers[OUT].loss
+
+    def _lacks_output(self, why: str) -> None:
+        self._warn(messages.lacks_output(why))
 
     # ------------------------------------------------------------------------------------------------ and ends
 
@@ -250,10 +275,11 @@ class Stdio:
         return {local_rank: stream for (local_rank, _), stream in streams.items() if stream.folded}
 
     async def close(self) -> None:
-        """Return when stdout is written, or no process reads it. Call it after the last round."""
+        """Return when stdout is written, or its reader is given up. Call it after the last round."""
         await self.finish()
         await self._relay.close()
         await self.log_dir.close()
+        await self._writers[OUT].flush()
         if not self._merged:
             self._writers[OUT].close()
 

@@ -1,7 +1,8 @@
 """Write lines to stdout or stderr, in a separate thread.
 
-A slow or stopped terminal blocks no other part of the launcher. Lines that do not fit the queue are dropped and
-counted. On a terminal one line can be pinned: it stays below all others until it is replaced.
+A slow or stopped reader blocks no other part of the launcher. For a pipe or a file, the sources of the lines wait while
+the queue is full. For a terminal, lines that do not fit are dropped and counted, and one line can be pinned: it stays
+below all others until it is replaced.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import os
 import select
 import threading
 from collections import deque
+from collections.abc import Callable
 
+from rdzv.net.run_blocking import run_blocking
 from rdzv.node.output.canvas import Canvas
 
 # Limit of the queue in bytes: more than a second of output at 100,000 lines a second.
@@ -19,8 +22,9 @@ PENDING_MAX = 16 << 20
 # Extra room for the launcher's own few lines, above all its last one.
 OWN_MAX = 1 << 20
 WRITE_MAX = 64 << 10  # bytes of one system call: what a pipe accepts at once
-# At the end, wait this long for a reader that reads nothing. A reader that continues gets everything.
+# At the end, a writer that drops lines waits this long for a reader that reads nothing.
 STALL_S = 5.0
+TOO_SLOW = "its reader was too slow"
 ERASE_LINE = b"\r\x1b[K"
 
 
@@ -31,21 +35,35 @@ class Writer:
     rest becomes a line with the prefix of its source.
     """
 
-    def __init__(self, fd: int, name: str, pending_max: int = PENDING_MAX) -> None:
+    def __init__(
+        self,
+        fd: int,
+        name: str,
+        pending_max: int = PENDING_MAX,
+        *,
+        may_drop: bool = False,
+        on_loss: Callable[[str], None] | None = None,
+    ) -> None:
+        """`may_drop`: treat the reader like a terminal. `on_loss` gets the first value of `loss`, in any thread."""
         self._fd = fd
         self.is_terminal = os.isatty(fd)
+        self._may_drop = self._drops = may_drop or self.is_terminal
+        self._on_loss = on_loss
+        self.loss = ""  # why a pipe or a file lacks output of the workers; empty: it has all, or its reader has left
         self._canvas = Canvas()
         self._note = f"[{name}] ... %d lines dropped here ...\n"
         self._pending_max = pending_max
         self.lines = 0  # queued so far
         self._changed = threading.Condition()
-        self._queue: deque[bytes] = deque()
+        self._queue: deque[tuple[bytes, bool]] = deque()  # each piece, and whether it is a worker's
         self._pending = 0  # bytes in the queue, and being written
         self._dropped = 0  # lines since the last note
         self._open_line: object = None  # the source of an unfinished line at the end of the queue
         self._cut: set[object] = set()  # the sources of unfinished lines that were ended for others
         self._written = 0  # system calls that wrote something
         self._closed = False
+        self._has_ended = False  # the thread has
+        self._is_given_up = False
         self._pinned = b""  # the line to show below all others
         self._shown = b""  # that line as it is on the screen now
         self._thread = threading.Thread(target=self._run, name=f"outlet {fd}", daemon=True)
@@ -55,7 +73,7 @@ class Writer:
         """Queue a piece. Return False if there is no room; its lines are then counted as dropped. `own`: one of the
         launcher's own lines, which have extra room. `prefix`: for the rest of a line that was ended for others."""
         with self._changed:
-            if not self._admit(data, OWN_MAX if own else 0):
+            if not self._admit(data, own=own):
                 return False
             self._canvas.note_lines(data)
             if self._open_line is not None and self._open_line is not source:
@@ -64,47 +82,77 @@ class Writer:
             if source in self._cut:
                 self._cut.remove(source)
                 self._push(b"" if data.startswith(b"\r") else prefix)
-            self._push(data)
+            self._push(data, is_output=not own)
             self._open_line = None if data.endswith(b"\n") else source
-            self._changed.notify()
+            self._changed.notify_all()
         return True
 
     def draw(self, data: bytes, source: object, prefix: bytes) -> None:
         """Queue a piece for a terminal, which may move the cursor. Its lines still lack their prefix."""
         with self._changed:
-            if self._admit(data, 0) and (drawn := self._canvas.draw(data, source, prefix)):
+            if self._admit(data, own=False) and (drawn := self._canvas.draw(data, source, prefix)):
                 self._push(drawn)
                 self._open_line = source if self._canvas.is_in_line else None
-                self._changed.notify()
+                self._changed.notify_all()
 
     def pin(self, line: bytes) -> None:
         """Show a line below all others, in place of the last one. It must fit the terminal, without a line end. Empty:
         show none. While the last line of a worker is unfinished, none is shown."""
         with self._changed:
             self._pinned = line
-            self._changed.notify()
+            self._changed.notify_all()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the sources of lines must wait. `put` still takes what they have read."""
+        return not self._drops and self._pending >= self._pending_max
+
+    def hurry(self) -> None:
+        """Wait no longer for a slow reader than for a terminal, because a signal has come."""
+        with self._changed:
+            self._drops = True
+            self._changed.notify_all()
+
+    async def flush(self) -> None:
+        """Return when all pieces so far are written, or the reader is given up."""
+        if self._pending:
+            await run_blocking(lambda: self._wait(lambda: not self._pending), within_s=None)
 
     def close(self) -> None:
-        """Return when everything is written, or after STALL_S without any progress. Idempotent."""
+        """Write the rest. It blocks, so await `flush` first where signals must work. Idempotent."""
         with self._changed:
             self._closed, self._pinned = True, b""
-            self._changed.notify()
-        seen = -1
-        while self._thread.is_alive() and self._written != seen:
-            seen = self._written
-            self._thread.join(STALL_S)
+            self._changed.notify_all()
+        self._wait(lambda: self._has_ended)
 
-    def _admit(self, data: bytes, extra_room: int) -> bool:
-        """Count the lines of a piece, and return whether the queue has room for it."""
-        if self._pending + len(data) > self._pending_max + extra_room:
+    def _wait(self, is_done: Callable[[], bool]) -> None:
+        with self._changed:
+            while not is_done() and not self._is_given_up:
+                written = self._written
+                if not self._changed.wait(STALL_S) and self._drops and written == self._written:
+                    self._is_given_up = True
+        if self._is_given_up:
+            self._lose(TOO_SLOW)
+
+    def _lose(self, why: str) -> None:
+        if not self._may_drop and not self.loss:
+            self.loss = why
+            if self._on_loss is not None:
+                self._on_loss(why)
+
+    def _admit(self, data: bytes, *, own: bool) -> bool:
+        """Count the lines of a piece, and return whether the queue takes it."""
+        if self._drops and self._pending + len(data) > self._pending_max + (OWN_MAX if own else 0):
             self._dropped += max(1, data.count(b"\n"))
+            if not own:
+                self._lose(TOO_SLOW)
             return False
         self._note_dropped()
         self.lines += data.count(b"\n")
         return True
 
-    def _push(self, data: bytes) -> None:
-        self._queue.append(data)
+    def _push(self, data: bytes, *, is_output: bool = False) -> None:
+        self._queue.append((data, is_output))
         self._pending += len(data)
 
     def _note_dropped(self) -> None:
@@ -116,26 +164,38 @@ class Writer:
 
     def _run(self) -> None:
         while taken := self._next():
-            data, size = taken
-            with contextlib.suppress(OSError):  # there is no reader; the exit code still has the result
+            data, size, has_output = taken
+            try:
                 self._write(memoryview(data))
+            except ConnectionError:  # the reader has closed its end, as `head` does
+                pass
+            except OSError as error:
+                if has_output:
+                    self._lose(error.strerror or str(error))
             with self._changed:
                 self._pending -= size
+                self._changed.notify_all()
+        with self._changed:
+            self._has_ended = True
+            self._changed.notify_all()
 
-    def _next(self) -> tuple[bytes, int] | None:
-        """Wait for something to write. Return it with its size in the queue. None: closed, and all is written."""
+    def _next(self) -> tuple[bytes, int, bool] | None:
+        """Wait for something to write. Return it, its size in the queue, and whether it has output of a worker. None:
+        closed, and all is written."""
         with self._changed:
             while not self._queue and not self._dropped and not self._closed and self._shown == self._wanted():
                 self._changed.wait()
             if not self._queue:
                 self._note_dropped()
-            taken, size = [], 0
+            taken, size, has_output = [], 0, False
             while self._queue and size < WRITE_MAX:
-                taken.append(self._queue.popleft())
-                size += len(taken[-1])
+                piece, is_output = self._queue.popleft()
+                taken.append(piece)
+                size += len(piece)
+                has_output |= is_output
             before, self._shown = self._shown, self._wanted()
         data = b"".join((ERASE_LINE if before else b"", *taken, self._shown))
-        return (data, size) if data else None
+        return (data, size, has_output) if data else None
 
     def _wanted(self) -> bytes:
         """Return the pinned line, if there is an empty line for it below the last output."""

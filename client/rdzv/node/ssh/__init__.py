@@ -12,6 +12,7 @@ On each host:
 tether.py       the other end of ssh. It ends with the connection
 host_check.py   finds out whether the host can run the job, and what runs there
 shim.py         the parent of the launcher. It outlives the connection
+backlog.py      the output that no command has confirmed yet. Pure
 host_files.py   the launcher's log, and the record of its end
 
 On the command's machine:

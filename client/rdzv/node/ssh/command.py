@@ -21,13 +21,13 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S
-from rdzv.node.cli.script_source import project_files
+from rdzv.node.cli.script_source import script_digest
 from rdzv.node.output.marks import Marked
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.ssh import course, opening, own_machine
 from rdzv.node.ssh.course import Again, Begin, End, Sight
 from rdzv.node.ssh.daemons import Asker, own_daemon
-from rdzv.node.ssh.host_check import digests
+from rdzv.node.ssh.host_check import digests, program_files
 from rdzv.node.ssh.link import Link
 from rdzv.node.ssh.plan import NodePlan, Plan
 from rdzv.node.ssh.protocol import Ended, Host, Order, Output, Request, Verdict
@@ -68,6 +68,7 @@ class SshJob:
         self._nodes: list[_Node] = []
         self._own_hosts: set[str] = set()  # the destinations that need no ssh
         self._files: dict[str, str] = {}
+        self._script = ""  # the digest of the command's copy
         self._port = 0  # of the command's daemon
         self._address = plan.options.local_addr or host_address() or LOOPBACK  # at which the hosts probably reach it
         self._seated = asyncio.Event()  # the job has had a round
@@ -113,43 +114,72 @@ class SshJob:
         await run_blocking(self._look_around, within_s=None)
         self._nodes = [_Node(plan, self._link(plan)) for plan in self._plan.nodes]
         try:
-            verdicts = await asyncio.gather(*(self._open(node) for node in self._nodes))
+            if (verdicts := await self._survey()) is None:
+                self._screen.inform(f"the other command has started nothing within {self._patience_s:g} s")
+                return RUN_AGAIN
             refusal = await self._decide(verdicts)
-            return await self._run_hosts(verdicts) if refusal is None else refusal
+            return await self._run_hosts(list(verdicts.values())) if refusal is None else refusal
         finally:
-            await asyncio.gather(*(node.link.close() for node in self._nodes))
+            await self._close_links()
+
+    async def _close_links(self) -> None:
+        await asyncio.gather(*(node.link.close() for node in self._nodes))
+
+    async def _survey(self) -> dict[str, Verdict] | None:
+        """Check all hosts, and find what to do with the job. None: another command is about to start it, for good."""
+        plan, ends_at = self._plan, math.inf
+        while self._loop.time() < ends_at:
+            found = await asyncio.gather(*(self._open(node) for node in self._nodes))
+            verdicts = {node.name: verdict for node, verdict in zip(plan.nodes, found, strict=True)}
+            if plan.outlives_command:
+                self._sight = await self._asker.look()
+                self._begin = course.begin(plan.job, [it.host for it in found], self._sight, self._script)
+            if self._begin not in (Begin.START, Begin.SUCCEEDED) or course.is_owner(verdicts):
+                return verdicts
+            if ends_at == math.inf:
+                self._screen.inform(opening.OTHER_COMMAND)
+                ends_at = self._loop.time() + self._patience_s
+            await self._close_links()
+            await asyncio.sleep(ASK_S)
+            self._nodes = [_Node(node, self._link(node)) for node in plan.nodes]
+        return None
 
     def _look_around(self) -> None:
         """Find the hosts that are this machine, and read the project's files. It blocks."""
         names = own_machine.own_names()
         self._own_hosts = {node.destination for node in self._plan.nodes if own_machine.is_own(node.destination, names)}
-        self._files = digests(project_files(self._options, ["", *self._python_path()]))
+        self._script = script_digest(self._options)
+        self._files = digests(program_files(self._options, self._python_path()))
 
     def _python_path(self) -> list[str]:
         folders = filter(None, self._plan.variables.imposed.get("PYTHONPATH", "").split(os.pathsep))
         return [os.path.join(self._plan.folder, folder) for folder in folders]
 
-    async def _decide(self, verdicts: list[Verdict]) -> int | None:
+    async def _decide(self, verdicts: dict[str, Verdict]) -> int | None:
         """Decide whether to start or to follow the job, and print that. Return the exit code if it is neither."""
         plan, least = self._plan, self._options.min_nodes
         hosts = {node.plan.name: node.host for node in self._nodes}
-        if plan.outlives_command:
-            self._sight = await self._asker.look()
-            self._begin = course.begin(plan.job, list(hosts.values()), self._sight)
+        if self._begin is Begin.SUCCEEDED:  # the hosts record that a command has had this result
+            collect = Order(start=[], may_start=False)
+            await asyncio.gather(*(node.link.run(collect) for node in self._nodes if node.host.ended is not None))
+            self._outcome = 0
         if self._begin not in (Begin.START, Begin.FOLLOW):
             self._screen.inform(opening.refusal(self._begin, plan.job, hosts))
-            self._outcome = 0 if self._begin is Begin.SUCCEEDED else None
             return 0 if self._begin is Begin.SUCCEEDED else USAGE
-        for text in course.problems(dict(zip(hosts, verdicts, strict=True))):
+        for text in course.problems(verdicts):
             self._screen.warn(text)
-        ready = [verdict.host for verdict in verdicts if verdict.kind == "ready"]
+        ready = {name: verdict.host for name, verdict in verdicts.items() if verdict.kind == "ready"}
         if self._begin is Begin.START and len(ready) < least:
             self._screen.inform(f"the job does not start: {len(ready)} of {len(verdicts)} hosts can run it")
-            return course.refusal_code(verdicts, least)
+            return course.refusal_code(list(verdicts.values()), least)
+        if self._begin is Begin.START and (objections := opening.objections(plan, ready, self._script)):
+            for text in objections:
+                self._screen.inform(f"the job does not start: {text}")
+            return USAGE
         if self._begin is Begin.START and self._sight.has_ended:
             self._screen.inform("an earlier job with this run id has ended without a success; a new one starts")
             self._earlier, self._sight = self._sight.tag, Sight()
-        self._address = next((host.address for host in ready if not is_loopback(host.address)), LOOPBACK)
+        self._address = next((host.address for host in ready.values() if not is_loopback(host.address)), LOOPBACK)
         self._screen.inform(messages.run_id(self._options.run_id))
         for text in opening.lasting(self._begin, plan.job, hosts) if plan.outlives_command else ():
             self._screen.inform(text)
@@ -182,10 +212,12 @@ class SshJob:
         request = Request(
             job=plan.job,
             node_name=node.name,
+            claim=plan.claim,
             folder=plan.folder,
             argv=list(node.argv),
             imposed=dict(node.imposed),
             offered=plan.variables.offered,
+            settings=list(plan.variables.settings),
             token=self._token,
             files=self._files,
             path=self._python_path(),
@@ -198,7 +230,11 @@ class SshJob:
             is_merged=self._screen.is_merged,
         )
         own_login = plan.variables.of_own_login if node.destination in self._own_hosts else None
-        return Link(node.destination, request, partial(self._show, node.name), own_login)
+        return Link(node.destination, request, partial(self._show, node.name), self._screen.is_full, own_login)
+
+    def _link_again(self, node: _Node) -> None:
+        receipt, node.link = node.link.receipt, self._link(node.plan)
+        node.link.receipt = receipt
 
     def _show(self, name: str, piece: Marked | Output) -> None:
         if isinstance(piece, Marked) and piece.kind is LineKind.ROUND:
@@ -222,7 +258,7 @@ class SshJob:
             if self._is_over or node.again is Again.NEVER:
                 return
             await (self._until_given_back(node) if node.again is Again.WHEN_GIVEN_BACK else asyncio.sleep(RETRY_S))
-            node.link = self._link(node.plan)
+            self._link_again(node)
             before, verdict, rank = verdict, await self._open(node), None
             if verdict.kind == "unfit" and verdict != before:
                 self._screen.warn(f"{node.plan.name}: {verdict.text}")
@@ -247,6 +283,10 @@ class SshJob:
         if host.ended is not None and (self._stays_out(node) or (node.is_lost and host.ended.is_outcome)):
             node.in_job_at = self._loop.time() - host.ended_ago_s
             self._note_exit(node, host.ended)
+            return
+        if lacking := opening.lacking(self._plan, {name: host}):
+            self._screen.warn(f"{name} stays out: {lacking}")
+            node.again = Again.NEVER
             return
         if host.running is None and rank is None:
             await self._look()  # after its end, a launcher would begin the job again
@@ -306,7 +346,7 @@ class SshJob:
                 break
             await asyncio.sleep(ASK_S)
             if self._loop.time() >= log_in_at and not self._plan.outlives_command:
-                node.link = self._link(node.plan)
+                self._link_again(node)
                 await self._open(node)
                 await node.link.close()
                 log_in_at = self._loop.time() + REBOOT_S
@@ -337,6 +377,8 @@ class SshJob:
             await asyncio.sleep(LOOK_S)
             self._screen.tick()
             links = [node.link for node in self._nodes if node.link.is_running]
+            for link in links:
+                link.confirm()
             if links or self._sight.nodes:
                 busy_at = self._loop.time()
             situation = course.Situation(
@@ -391,6 +433,7 @@ class SshJob:
             self._loop.add_signal_handler(number, self._send if is_for_workers else self._signalled, number)
 
     def _signalled(self, number: int) -> None:
+        self._screen.hurry()
         cancels = number == signal.SIGINT and self._begin is Begin.START
         if self._plan.outlives_command and not cancels:
             if not self._is_over:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from rdzv.node.ssh.protocol import Ended, Host, Identity, Verdict
+from rdzv.node.ssh.protocol import Ended, Host, Identity, Running, Verdict
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 
 Reply: TypeAlias = Literal["answers", "refuses", "is silent"]
@@ -124,21 +124,47 @@ class Begin(enum.Enum):
     SUCCEEDED = enum.auto()
     OTHER_RUNS = enum.auto()
     OTHER_SUCCEEDED = enum.auto()
+    COLLECTED = enum.auto()  # it has succeeded, and a command has had that result
+    UNKNOWN_SUCCEEDED = enum.auto()  # no host remembers which program has
 
 
-def begin(job: Identity, hosts: Sequence[Host], sight: Sight) -> Begin:
-    """Return what the command does. The hosts remember a success for longer than a daemon does."""
+def begin(job: Identity, hosts: Sequence[Host], sight: Sight, script: str = "") -> Begin:
+    """Return what the command does. `script`: the digest of its own copy; empty: it has none.
+
+    Rule "One result": After a success, the same run id gives exit code 0 once, and only for the unchanged program.
+    Why: A pipeline would go on with an old model. The hosts see no file of settings, and no data.
+    Checked in tests/node/unit/ssh/test_course.py.
+    """
     running = [host.running.job for host in hosts if host.running is not None]
     is_live = bool(sight.tag) and not sight.has_ended
     if running or (is_live and sight.nodes):
         is_other = any(other != job for other in running) or (is_live and sight.runs_another)
         return Begin.OTHER_RUNS if is_other else Begin.FOLLOW
-    ends = [host.ended for host in hosts if host.ended is not None and host.ended.is_outcome]
-    succeeded = [ended.job for ended in ends] if not any(ended.code for ended in ends) else []
-    if sight.has_succeeded or (succeeded and not is_live):
-        is_other = sight.runs_another or any(other != job for other in succeeded)
-        return Begin.OTHER_SUCCEEDED if is_other else Begin.SUCCEEDED
-    return Begin.START
+    # The hosts remember a success for longer than a daemon does.
+    ends = [(host, host.ended) for host in hosts if host.ended is not None and host.ended.is_outcome]
+    succeeded = [(host, ended) for host, ended in ends if not ended.code]
+    if not sight.has_succeeded and (is_live or not succeeded or succeeded != ends):
+        return Begin.START
+    if sight.runs_another or any(ended.job != job for _, ended in succeeded):
+        return Begin.OTHER_SUCCEEDED
+    if not succeeded or not all(ended.program for _, ended in succeeded):
+        return Begin.UNKNOWN_SUCCEEDED
+    if any(ended.program != host.program or script not in ("", host.script) for host, ended in succeeded):
+        return Begin.OTHER_SUCCEEDED
+    return Begin.COLLECTED if any(ended.was_collected for _, ended in succeeded) else Begin.SUCCEEDED
+
+
+def is_owner(verdicts: Mapping[str, Verdict]) -> bool:
+    """Return whether this command may start the job, or take its result. Commands that start together have each
+    claimed some hosts, and the first host by name decides."""
+    reached = (verdicts[name].host for name in sorted(verdicts) if verdicts[name].host.boot)
+    return next((host.has_claim for host in reached), True)
+
+
+def is_twin(other: Running, job: Identity, folder: str, *, is_named: bool) -> bool:
+    """Return whether the workers of an earlier command would write what those of this one write."""
+    is_apart = is_named and other.job.run_id != job.run_id
+    return other.job.digest == job.digest and other.folder == folder and not is_apart
 
 
 class End(enum.Enum):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import getpass
-import hashlib
 import os
 import re
 import shlex
@@ -20,9 +19,9 @@ from msgspec.structs import replace
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.node.cli.devices import BrokenHost
-from rdzv.node.cli.options import UsageError, parse
+from rdzv.node.cli.options import Options, UsageError, parse
 from rdzv.node.cli.scheduler import scheduler_host
-from rdzv.node.cli.script_source import read_source
+from rdzv.node.cli.script_source import as_script, project_files, read_source, script_digest, text_digest
 from rdzv.node.processes import interpreter
 from rdzv.node.ssh import shim, variables
 from rdzv.node.ssh.host_files import HostFiles
@@ -41,7 +40,7 @@ _KILLS = (
 )
 
 
-def check(request: Request) -> Verdict:
+def check(request: Request, *, has_claim: bool) -> Verdict:
     """Enter the folder and the environment of the job. Return whether a launcher can run here, and reach the daemon."""
     try:
         os.chdir(request.folder)
@@ -49,19 +48,29 @@ def check(request: Request) -> Verdict:
         return Verdict("unfit", f"cannot enter the folder {request.folder}: {error.strerror}")
     kept = _enter_environment(request)
     try:
-        host = replace(_survey(request), kept=tuple(kept))
+        host = replace(_survey(request), kept=tuple(kept), has_claim=has_claim)
     except ValueError as error:
         return Verdict("unfit", str(error))
     if host.running is not None:  # the script may have been moved since, and the daemon may be away
         return Verdict("ready", host=host)
-    if problem := _problem(request):
+    endpoint = [] if request.job.place else [f"--rdzv-endpoint={Endpoint(request.address, request.port)}"]
+    try:
+        options = parse([*endpoint, *request.argv], os.environ)
+    except (UsageError, BrokenHost) as error:
+        return Verdict("unfit", str(error))
+    if problem := _problem(options):
         return Verdict("unfit", problem)
-    return _find_daemon(request, host)
+    return _find_daemon(request, _with_program(host, request, options))
+
+
+def program_files(options: Options, path: Iterable[str]) -> dict[str, str]:
+    """Return the texts of the project's files by their paths. `path`: the folders of PYTHONPATH."""
+    return project_files(as_script(options), ["", *path])
 
 
 def digests(texts: Mapping[str, str]) -> dict[str, str]:
     """Return the digest of each file, by its path."""
-    return {path: hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16] for path, text in texts.items()}
+    return {path: text_digest(text) for path, text in texts.items()}
 
 
 def connect(name: str) -> socket.socket | None:
@@ -123,7 +132,7 @@ def _survey(request: Request) -> Host:
         machine=scheduler_host(os.environ),
         boot=read_or_empty(Path("/proc/sys/kernel/random/boot_id")).strip(),
         log=str(files.log) if job.place else "",
-        warnings=(*_other_code(request.files), *(_risks(files) if job.place else ())),
+        warnings=tuple(_risks() if job.place else ()),
         running=running,
         ended=ended,
         ended_ago_s=0.0 if ended is None else time.time() - ended.unix_s,
@@ -144,6 +153,15 @@ def _ask_shim(name: str) -> Running | None:
     return None
 
 
+def _with_program(host: Host, request: Request, options: Options) -> Host:
+    script = script_digest(options)
+    files = program_files(options, request.path)
+    named = variables.named_in(files.values(), request.settings, os.environ)
+    program = text_digest(*(part for pair in sorted((files | named).items()) for part in pair))
+    warnings = (*_other_code(request.files), *host.warnings)
+    return replace(host, script=script, program=program, named=named, warnings=warnings)
+
+
 def _other_code(wanted: Mapping[str, str]) -> list[str]:
     found = digests({path: read_source(path) for path in wanted})
     paths = [path for path, digest in wanted.items() if found[path] != digest]
@@ -151,12 +169,8 @@ def _other_code(wanted: Mapping[str, str]) -> list[str]:
     return [f"{listed(paths)} {verb} from the copy of this command; nothing is copied to the hosts"] if paths else []
 
 
-def _risks(files: HostFiles) -> Iterable[str]:
+def _risks() -> Iterable[str]:
     """Yield what may go wrong with a launcher that outlives the command."""
-    try:
-        files.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as error:
-        yield f"its launcher keeps no log: cannot create {files.folder}: {error.strerror}"
     if "XDG_SESSION_ID" in os.environ:
         with contextlib.suppress(OSError, KeyError, ValueError, subprocess.SubprocessError):
             reply = subprocess.run(_ASK_LOGIND, input="", capture_output=True, text=True, timeout=CONNECT_S, check=True)
@@ -164,13 +178,8 @@ def _risks(files: HostFiles) -> Iterable[str]:
                 yield _KILLS
 
 
-def _problem(request: Request) -> str:
+def _problem(options: Options) -> str:
     """Return why no launcher can run here. Empty: one can."""
-    endpoint = [] if request.job.place else [f"--rdzv-endpoint={Endpoint(request.address, request.port)}"]
-    try:
-        options = parse([*endpoint, *request.argv], os.environ)
-    except (UsageError, BrokenHost) as error:
-        return str(error)
     if options.no_python and not shutil.which(options.training_script):
         return f"no program {options.training_script}"
     return interpreter.problem(options, os.environ) or ""

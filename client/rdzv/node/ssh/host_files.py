@@ -8,6 +8,7 @@ import json
 import os
 import queue
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
@@ -31,62 +32,75 @@ class HostFiles:
         digest = hashlib.sha256(os.fsencode(f"{job.place} {job.key} {node_name}")).hexdigest()[:12]
         stem = f"{escaped(job.run_id)[:80]}.{escaped(node_name)[:80]}.{digest}"
         self.log = self.folder / f"{stem}.log"
-        self._record = self.folder / f"{stem}.json"
+        self.record = self.folder / f"{stem}.json"
 
     def create(self, path: Path) -> BinaryIO:
         """Open a file that only this user can read, to append to it. Raises OSError."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return open(path, "ab", buffering=0, opener=lambda name, flags: os.open(name, flags, 0o600))
+        return open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600))
 
     def read_end(self) -> Ended | None:
         """Return how the last launcher has ended. None: that is unknown. Raises ValueError for a later version."""
         try:
-            record = json.loads(self._record.read_bytes())
+            record = json.loads(self.record.read_bytes())
             version = record["version"]
             if version == VERSION:
                 return msgspec.convert(record["ended"], Ended)
         except (OSError, ValueError, KeyError, TypeError):  # a crash may have cut it
             return None
-        raise ValueError(f"{self._record} has version {version}, and this release reads {VERSION}: upgrade it")
+        raise ValueError(f"{self.record} has version {version}, and this release reads {VERSION}: upgrade it")
 
     def write_end(self, ended: Ended) -> None:
         """Raises OSError."""
         self.forget_end()
-        with self.create(self._record) as file:
+        with self.create(self.record) as file:
             file.write(json.dumps({"version": VERSION, "ended": msgspec.to_builtins(ended)}).encode())
 
     def forget_end(self) -> None:
         with contextlib.suppress(OSError):
-            self._record.unlink()
+            self.record.unlink()
 
 
 class BoundedLog:
     """Appends to a log without blocking. A full log replaces the one before it. `close` must be called."""
 
-    def __init__(self, files: HostFiles, limit: int = LOG_BYTES) -> None:
+    def __init__(self, files: HostFiles, on_loss: Callable[[str], None], limit: int = LOG_BYTES) -> None:
+        """`on_loss` gets why the log lacks something, once, in any thread."""
         self._files, self._limit = files, limit
+        self._on_loss: Callable[[str], None] | None = on_loss
         self._pieces: queue.Queue[bytes | None] = queue.Queue(PIECES_MAX)
         self._thread = threading.Thread(target=self._write, daemon=True)
         self._thread.start()
 
     def put(self, data: bytes) -> None:
-        with contextlib.suppress(queue.Full):
+        try:
             self._pieces.put_nowait(data)
+        except queue.Full:
+            self._lose("its disk is too slow")
 
     def close(self) -> None:
         with contextlib.suppress(queue.Full):
             self._pieces.put(None, timeout=CLOSE_S)
         self._thread.join(CLOSE_S)
 
+    def _lose(self, why: str) -> None:
+        on_loss, self._on_loss = self._on_loss, None
+        if on_loss is not None:
+            on_loss(why)
+
     def _write(self) -> None:
         path = self._files.log
         while (data := self._pieces.get()) is not None:
-            with contextlib.suppress(OSError), self._files.create(path) as file:  # a job trains also on a full disk
-                while data is not None:
-                    file.write(data)
-                    if file.tell() >= self._limit:
-                        path.replace(f"{path}.1")
-                        break
-                    data = self._pieces.get()
+            try:
+                with self._files.create(path) as file:
+                    while data is not None:
+                        file.write(data)
+                        file.flush()
+                        if file.tell() >= self._limit:
+                            path.replace(f"{path}.1")
+                            break
+                        data = self._pieces.get()
+            except OSError as error:  # a job trains also on a full disk
+                self._lose(str(error.strerror))
             if data is None:
                 return

@@ -19,13 +19,15 @@ import rdzv
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.net import credentials
 from rdzv.node.output.marks import Marked
-from rdzv.node.ssh import course, protocol
-from rdzv.node.ssh.protocol import Ended, Order, Output, Request, Verdict, encode
+from rdzv.node.ssh import backlog, course, protocol, variables
+from rdzv.node.ssh.protocol import Ended, Numbered, Order, Output, Receipt, Request, Running, Verdict, encode
 from rendezvousd.common import aio
 
 LOGIN_S = 30.0  # until Python runs on the host
 ALIVE_S = 10  # between two of ssh's own checks of the connection
 ERRORS_BYTES = 4096
+RECEIPT_BYTES = backlog.WINDOW_BYTES // 8  # this much output is confirmed at once
+GAP = Marked("output of this host is missing here, because its connection was lost or too slow", is_warning=True)
 LAST_WORDS_S = 1.0  # a control master of ssh may keep stderr open
 
 
@@ -63,9 +65,14 @@ class Link:
         destination: str,
         request: Request,
         on_output: Callable[[Marked | Output], None],
+        is_full: Callable[[], bool],
         own_login: Mapping[str, str] | None = None,
     ) -> None:
-        """`own_login`: the environment of a tether that starts on this machine, without ssh; None: ssh starts it."""
+        """`is_full` returns whether the console can take no more. `own_login`: the environment of a tether that starts
+        on this machine, without ssh; None: ssh starts it."""
+        self._is_full = is_full
+        self.receipt = Receipt()  # a link that replaces another one takes it over
+        self._unconfirmed = 0  # bytes
         self._own_login = own_login
         self.other_user = ""  # the name of the login, if it is not the command's
         self._destination, self._request, self._on_output = destination, request, on_output
@@ -101,12 +108,22 @@ class Link:
     async def run(self, order: Order) -> Ended | None:
         """Start or follow a launcher, and return its end. None: the link has ended first."""
         self.is_running = True
-        self.send(order)
+        self.send(replace(order, receipt=self.receipt))
         try:
             notice = await self._next()
         finally:
             self.is_running = False
-        return notice if isinstance(notice, Ended) else None
+        if not isinstance(notice, Ended):
+            return None
+        self.send(Order(receipt=replace(self.receipt, has_end=True)))
+        self.receipt = Receipt()
+        return notice
+
+    def confirm(self) -> None:
+        """Let the host send further output, if the console has room."""
+        if self._unconfirmed and not self._is_full():
+            self._unconfirmed = 0
+            self.send(Order(receipt=self.receipt))
 
     async def failure(self) -> Verdict:
         """Return why the link has ended."""
@@ -153,7 +170,7 @@ class Link:
         request = self._request
         if (user := line.strip()) != own_user():
             self.other_user = user or "another user"
-            request = replace(request, offered={})
+            request = replace(request, offered=variables.for_other_user(request.offered))
         libraries = {**request.offered, **request.imposed}.get(protocol.LIBRARY_PATH, "")
         assert self._process.stdin is not None
         self._process.stdin.write(os.fsencode(libraries.partition("\n")[0]) + b"\n")
@@ -168,11 +185,22 @@ class Link:
                 notice = protocol.notice_of(line)
             except ValueError:  # a background job of the shell has written into the line
                 continue
-            if isinstance(notice, Marked | Output):
-                self._on_output(notice)
+            if isinstance(notice, Numbered):
+                self._take(notice, len(line))
+            elif isinstance(notice, Running) and notice.pid != self.receipt.pid:
+                self.receipt = Receipt(notice.pid)
             elif isinstance(notice, Verdict | Ended):
                 return notice
         return None
+
+    def _take(self, notice: Numbered, size: int) -> None:
+        if 0 < self.receipt.number < notice.number - 1:
+            self._on_output(GAP)
+        self._on_output(notice.piece)
+        self.receipt = Receipt(self.receipt.pid, notice.number)
+        self._unconfirmed += size
+        if self._unconfirmed >= RECEIPT_BYTES:
+            self.confirm()
 
     async def _line_after(self, mark: str) -> str:
         """Return the rest of the next whole line with this mark. Empty: the link has ended."""

@@ -9,6 +9,50 @@ from rdzv.node.ssh import course, variables
 from rdzv.node.ssh.course import Begin
 from rdzv.node.ssh.plan import Plan
 from rdzv.node.ssh.protocol import Host, Identity, Running
+from rendezvousd.common.text import listed
+
+_AFTER_SUCCESS = {
+    Begin.OTHER_SUCCEEDED: " with another script, other modules, other arguments or other variables",
+    Begin.COLLECTED: ", and an earlier command has had that result",
+    Begin.UNKNOWN_SUCCEEDED: ", and no host remembers with which program",
+}
+OTHER_COMMAND = "another command is about to start this job; waiting for it"
+
+
+def objections(plan: Plan, hosts: Mapping[str, Host], script: str) -> list[str]:
+    """Return why the job must not start on these hosts, which could all run it. `script`: as for course.begin."""
+    destinations = {node.name: node.destination for node in plan.nodes}
+    twins = (
+        (name, f"{_leftover(other, destinations[name])}; to run both, give this one another --rdzv-id")
+        for name, host in hosts.items()
+        for other in host.others
+        if course.is_twin(other, plan.job, plan.folder, is_named=plan.is_named)
+    )
+    return list(filter(None, [*course.by_text(twins), _other_scripts(plan, hosts, script), lacking(plan, hosts)]))
+
+
+def _other_scripts(plan: Plan, hosts: Mapping[str, Host], script: str) -> str:
+    copies = {"this command": script} | {name: host.script for name, host in hosts.items()}
+    first, *others = [name for name, digest in copies.items() if digest] or [""]
+    others = [name for name in others if copies[name] != copies[first]]
+    if not others or not plan.options.rdzv_conf.same_command:
+        return ""
+    return (
+        f"the script of {listed(others)} differs from that of {first}; copy it to all hosts, "
+        "or give --rdzv-conf=same_command=0 if that is meant"
+    )
+
+
+def lacking(plan: Plan, hosts: Mapping[str, Host]) -> str:
+    """Return the line about the settings that these hosts would lack. Empty: they lack none."""
+    by_host = {name: found for name, host in hosts.items() if (found := variables.missing(plan.variables, host.named))}
+    if not (names := sorted({name for found in by_host.values() for name in found})):
+        return ""
+    option = shlex.quote(f"--env={','.join([*plan.variables.patterns, *names])}")
+    return (
+        f"the script names {', '.join(names)}, and {listed(list(by_host))} would not get your value; "
+        f"add {option}, or unset it for this command"
+    )
 
 
 def warnings(plan: Plan, hosts: Mapping[str, Host], other_users: Mapping[str, str]) -> list[str]:
@@ -19,7 +63,7 @@ def warnings(plan: Plan, hosts: Mapping[str, Host], other_users: Mapping[str, st
     lines += course.by_text((name, f"the login as {user} {only}") for name, user in other_users.items())
     lines += course.by_text((name, text) for name, host in hosts.items() for text in host.warnings)
     destinations = {node.name: node.destination for node in plan.nodes}
-    others = ((name, other) for name, host in hosts.items() for other in host.others)
+    others = ((name, other) for name, host in hosts.items() for other in host.others if other.folder)
     lines += course.by_text(dict.fromkeys((name, _leftover(other, destinations[name])) for name, other in others))
     return list(filter(None, lines))
 
@@ -34,8 +78,8 @@ def refusal(begin: Begin, job: Identity, hosts: Mapping[str, Host]) -> str:
     """Return why the command neither starts nor follows the job."""
     if begin is Begin.SUCCEEDED:
         return f"job {job.run_id} has succeeded, so nothing starts; another run needs another --rdzv-id"
-    if begin is Begin.OTHER_SUCCEEDED:
-        return f"job {job.run_id} has succeeded with another script or other arguments; give another --rdzv-id"
+    if begin in _AFTER_SUCCESS:
+        return f"job {job.run_id} has succeeded{_AFTER_SUCCESS[begin]}; give another --rdzv-id"
     other = next((host.running.job for host in hosts.values() if host.running and host.running.job != job), job)
     how = "with another script or other arguments" if other.place == job.place else f"at {other.place}"
     return f"job {job.run_id} runs {how}; give another --rdzv-id, or end it: {course.how_to_close(other)}"

@@ -52,6 +52,7 @@ class NodePlan:
 class Plan:
     options: Options  # only those that need no host to be read
     job: Identity
+    is_named: bool  # the user has chosen its run id
     nodes: tuple[NodePlan, ...]
     folder: str
     variables: Variables
@@ -63,6 +64,11 @@ class Plan:
     @property
     def outlives_command(self) -> bool:
         return bool(self.job.place)
+
+    @property
+    def claim(self) -> str:
+        """See Request."""
+        return self.job.run_id if self.is_named else f"{self.job.digest} {self.folder}"
 
 
 def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
@@ -99,6 +105,7 @@ def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
     return Plan(
         options=options,
         job=job,
+        is_named=bool(line.text("rdzv_id")),
         nodes=tuple(nodes),
         folder=folder,
         variables=variables,

@@ -53,10 +53,12 @@ class Request(Struct, frozen=True, kw_only=True):
 
     job: Identity
     node_name: str
+    claim: str  # the same for all commands that must not start their jobs side by side
     folder: str
     argv: list[str]  # of rdzvrun, without the endpoint of the command's daemon
     imposed: dict[str, str]  # variables that replace those of the login
     offered: dict[str, str]  # variables that apply unless the login sets them
+    settings: list[str]  # the names of the variables that the host must have if the script names them
     token: str
     files: dict[str, str]  # the digests of the project's files on the command's machine, by path
     path: list[str]  # the folders of PYTHONPATH
@@ -69,6 +71,14 @@ class Request(Struct, frozen=True, kw_only=True):
     is_merged: bool  # stdout and stderr are one stream
 
 
+class Receipt(Struct, frozen=True):
+    """How much a command has of the output of one launcher."""
+
+    pid: int = 0
+    number: int = 0  # of the last piece
+    has_end: bool = False
+
+
 class Order(Struct, frozen=True, kw_only=True):
     """Without any field, it only shows that the link works."""
 
@@ -76,6 +86,7 @@ class Order(Struct, frozen=True, kw_only=True):
     may_start: bool = True  # False: only follow
     daemon: tuple[str, int] | None = None  # with `start`: the address and the port of the command's daemon
     signal: int = 0  # for the launcher
+    receipt: Receipt | None = None
 
 
 class Launch(Struct, frozen=True, kw_only=True):
@@ -83,6 +94,8 @@ class Launch(Struct, frozen=True, kw_only=True):
 
     job: Identity
     node_name: str
+    folder: str
+    program: str  # see Host
     argv: list[str]
     daemon: tuple[str, int] | None  # the launcher ends with this daemon of the command; None: it does not
     patience_s: float
@@ -95,6 +108,7 @@ class Running(Struct, frozen=True, kw_only=True, tag=True):
     job: Identity
     node_name: str
     pid: int  # of the launcher
+    folder: str = ""  # in which it works; empty: it has ended, and the shim only has output left
 
 
 class Ended(Struct, frozen=True, kw_only=True, tag=True):
@@ -107,6 +121,8 @@ class Ended(Struct, frozen=True, kw_only=True, tag=True):
     is_bad_host: bool = False
     is_shutdown: bool = False  # its host was shutting down
     why: str = ""  # why the shim has ended it; empty: it has not
+    program: str = ""  # that of Host when it started; empty: unknown
+    was_collected: bool = False  # a command has had this result
 
 
 class Host(Struct, frozen=True, kw_only=True):
@@ -116,6 +132,10 @@ class Host(Struct, frozen=True, kw_only=True):
     machine: str = ""  # its own name
     boot: str = ""  # changes with each reboot
     log: str = ""  # of its launcher, in a job with an endpoint
+    has_claim: bool = False  # no other command is about to start the same job here
+    script: str = ""  # the digest of its copy; empty: it has none
+    program: str = ""  # the digest of its copy of the project's files, and of `named`
+    named: dict[str, str] = {}  # see variables.named_in
     kept: tuple[str, ...] = ()  # variables to which its login gives other values
     warnings: tuple[str, ...] = ()
     running: Running | None = None  # the launcher of this node
@@ -139,11 +159,18 @@ class Output(Struct, frozen=True, tag=True):
     text: str
 
 
+class Numbered(Struct, frozen=True, tag=True):
+    """One piece of a launcher's output. The first has the number 1."""
+
+    number: int
+    piece: Output | Marked
+
+
 class Beat(Struct, frozen=True, tag=True):
     """Shows that the link works."""
 
 
-Notice: TypeAlias = Verdict | Running | Output | Marked | Ended | Beat
+Notice: TypeAlias = Verdict | Running | Numbered | Ended | Beat
 
 
 def encode(message: Request | Order | Launch | Notice) -> bytes:

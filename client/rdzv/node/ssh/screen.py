@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from rdzv.node.agent import messages
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.output.console import Console
 from rdzv.node.output.marks import Marked
@@ -14,6 +15,7 @@ from rdzv.node.output.writer import Writer, same_file
 from rdzv.node.ssh.merging import JOB, Line, Merger, Piece
 from rdzv.node.ssh.plan import Plan
 from rdzv.node.ssh.protocol import Output
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 
 if TYPE_CHECKING:
     from rdzv.node.output.terminal import Terminal
@@ -24,9 +26,11 @@ class Screen:
 
     def __init__(self, plan: Plan, terminal: Callable[[], Terminal] | None) -> None:
         self.is_merged = same_file(1, 2)
-        stderr = Writer(2, JOB)
+        may_drop = plan.outlives_command  # such a job must not wait for a command
+        stderr = Writer(2, JOB, may_drop=may_drop)
         self.is_terminal = stderr.is_terminal
-        self._writers = {1: stderr if self.is_merged else Writer(1, JOB), 2: stderr}
+        stdout = stderr if self.is_merged else Writer(1, JOB, may_drop=may_drop, on_loss=self._lacks_output)
+        self._writers = {1: stdout, 2: stderr}
         names = (JOB, *(node.name for node in plan.nodes))
         self._consoles = {
             name: Console(name, stderr, log_time=plan.options.log_time, terminal=terminal) for name in names
@@ -62,11 +66,31 @@ class Screen:
         """Note that the output of the node's launcher has ended."""
         self._sources = {key: source for key, source in self._sources.items() if key[0] != node}
 
-    def close(self) -> None:
-        """Print the outcome of the job, and return when all is written."""
-        self._write([*self._merger.tick(math.inf), *self._merger.outcome()])
+    def is_full(self) -> bool:
+        """Return whether the hosts must wait for the reader."""
+        return any(writer.is_full for writer in self._writers.values())
+
+    def hurry(self) -> None:
+        """See Writer.hurry."""
         for writer in self._writers.values():
+            writer.hurry()
+
+    async def close(self, code: int) -> int:
+        """Print the outcome of the job, and return the command's exit code when all is written."""
+        self._write(self._merger.tick(math.inf))
+        await self._writers[1].flush()
+        if (loss := self._writers[1].loss) and not code:
+            self.inform(messages.succeeded_without_output(loss))
+            code = DO_NOT_RUN_AGAIN
+        else:
+            self._write(self._merger.outcome())
+        for writer in self._writers.values():
+            await writer.flush()
             writer.close()
+        return code
+
+    def _lacks_output(self, why: str) -> None:
+        self.warn(messages.lacks_output(why))
 
     def _write(self, pieces: Iterable[Piece]) -> None:
         for piece in pieces:

@@ -1,7 +1,8 @@
 """The shim is the parent of a host's launcher. It outlives the ssh connection, so that a later one finds the launcher.
 
-It always reads the launcher's output, and sends it to the tethers that follow. Its socket also reserves the node: two
-launchers would use the same GPUs.
+It sends the launcher's output to the tethers that follow. In a job without an endpoint, it keeps each piece until the
+command has confirmed it, and a slow command slows the launcher down. Its socket also reserves the node: two launchers
+would use the same GPUs.
 """
 
 from __future__ import annotations
@@ -16,24 +17,25 @@ import socket
 import struct
 import sys
 import time
-from collections import deque
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.output import marks
 from rdzv.node.output.marks import Marked, Splitter
 from rdzv.node.ssh import course
+from rdzv.node.ssh.backlog import Backlog
 from rdzv.node.ssh.host_files import BoundedLog, HostFiles
-from rdzv.node.ssh.protocol import SILENT_S, Ended, Identity, Launch, Output, Running, encode, order_of
+from rdzv.node.ssh.protocol import SILENT_S, Ended, Identity, Launch, Order, Output, Running, encode, order_of
 from rendezvousd.common import aio
 
 CHUNK_BYTES = 64 << 10
 BEHIND_BYTES = 16 << 20  # of output that a follower has not read. It misses what comes beyond that
-MISSED_BYTES = 256 << 10  # of the last output without a follower, for the next one
 OUTPUT_S = 10.0  # for the last output after the launcher's end; a process that cannot be killed may keep the pipe open
 CONNECT_S = 5.0
 LOOK_S = 0.5
@@ -65,17 +67,24 @@ def main() -> NoReturn:
     # systemd ends a session with SIGTERM and SIGHUP at once. The launcher and its workers inherit this.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     launch = msgspec.convert(json.load(sys.stdin), Launch)
-    aio.run(Shim(launch).run(socket.socket(fileno=int(sys.argv[1]))))
+    aio.run(_run(launch, socket.socket(fileno=int(sys.argv[1]))))
+
+
+async def _run(launch: Launch, listener: socket.socket) -> NoReturn:
+    await Shim(launch).run(listener)
 
 
 class Shim:
     def __init__(self, launch: Launch) -> None:
         self._launch = launch
         self._files = HostFiles(launch.job, launch.node_name)
-        self._log = BoundedLog(self._files) if launch.job.place else None
-        self._followers: dict[asyncio.StreamWriter, bool] = {}  # whether each one misses output now
-        self._missed: deque[bytes] = deque()
-        self._missed_bytes = 0
+        self._loop = asyncio.get_running_loop()
+        self._log = BoundedLog(self._files, self._lacks_log) if launch.job.place else None
+        self._followers: set[asyncio.StreamWriter] = set()
+        self._backlog = Backlog(keeps_all=not launch.job.place)
+        self._changed = asyncio.Event()  # the backlog may have room, or a follower has left
+        self._end = b""  # the line with the launcher's end
+        self._is_collected = False
         self._ordered_at = time.monotonic()
         self._was_followed = asyncio.Event()
         self._last_kinds: set[LineKind] = set()
@@ -83,7 +92,7 @@ class Shim:
         self._why = ""
 
     async def run(self, listener: socket.socket) -> NoReturn:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._shuts_down)
+        self._loop.add_signal_handler(signal.SIGTERM, self._shuts_down)
         self._files.forget_end()
         self._launcher = launcher = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", _LAUNCHER, "rdzvrun", *self._launch.argv),
@@ -101,15 +110,18 @@ class Shim:
         while launcher.returncode is None:  # `wait` would also wait for the pipes
             await asyncio.wait(copying, timeout=LOOK_S)
             await asyncio.sleep(LOOK_S / 10)
-        watching.cancel()
+        self._changed.set()
         await asyncio.wait(copying, timeout=OUTPUT_S)
-        await self._finish(launcher.returncode)
+        await self._finish(launcher.returncode, watching)
         os._exit(0)
 
-    async def _finish(self, code: int) -> None:
-        """Store and send the end of the launcher."""
+    async def _finish(self, code: int, watching: asyncio.Task[None]) -> None:
+        """Store the end of the launcher, and send it for as long as a command may take it."""
         with contextlib.suppress(TimeoutError):  # the tether that has started it may not have connected yet
             await aio.wait_for(self._was_followed.wait(), CONNECT_S)
+        if self._log is not None:
+            self._log.close()
+            await asyncio.sleep(0)  # for its warning
         ended = Ended(
             job=self._launch.job,
             code=code,
@@ -118,15 +130,37 @@ class Shim:
             is_bad_host=LineKind.BAD_HOST in self._last_kinds,
             is_shutdown=self._is_shutdown,
             why=self._why,
+            program=self._launch.program,
+            was_collected=self._is_followed(),  # ahead of time, because the next command may come at once
         )
+        is_lasting = bool(self._launch.job.place)
         may_be_asked = not self._is_followed() and not ended.is_outcome and self._why != course.COMMAND_IS_GONE
-        if self._launch.job.place or may_be_asked:
-            with contextlib.suppress(OSError):
-                self._files.write_end(ended)
-        self._server.close()
-        await asyncio.gather(*(_send_last(follower, encode(ended)) for follower in self._followers))
-        if self._log is not None:
-            self._log.close()
+        if is_lasting or may_be_asked:
+            self._store(ended)
+        if is_lasting:
+            self._server.close()
+        self._end = encode(ended)
+        for follower in self._followers:
+            follower.write(self._end)
+        while self._is_followed() or not (is_lasting or self._is_collected or self._is_shutdown or watching.done()):
+            self._changed.clear()
+            with contextlib.suppress(TimeoutError):
+                await aio.wait_for(self._changed.wait(), LOOK_S)
+        if is_lasting and ended.was_collected != self._is_collected:
+            self._store(replace(ended, was_collected=self._is_collected))
+        elif self._is_collected and not is_lasting:
+            self._files.forget_end()
+
+    def _store(self, ended: Ended) -> None:
+        try:
+            self._files.write_end(ended)
+        except OSError as error:
+            text = f"this host cannot record the end of the job in {self._files.record}: {error.strerror}"
+            self._publish(Marked(text, is_warning=True))
+
+    def _lacks_log(self, why: str) -> None:
+        line = Marked(f"this host cannot keep its log {self._files.log}: {why}", is_warning=True)
+        self._loop.call_soon_threadsafe(self._publish, line)
 
     def _is_followed(self) -> bool:
         return bool(self._followers) and time.monotonic() < self._ordered_at + SILENT_S
@@ -136,31 +170,37 @@ class Shim:
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
             if not is_own_user(writer.get_extra_info("socket")):
                 return
-            writer.write(
-                encode(Running(job=self._launch.job, node_name=self._launch.node_name, pid=self._launcher.pid))
-            )
+            launch, launcher = self._launch, self._launcher
+            folder = launch.folder if launcher.returncode is None else ""
+            writer.write(encode(Running(job=launch.job, node_name=launch.node_name, pid=launcher.pid, folder=folder)))
             try:
                 async for line in reader:
-                    self._ordered_at = time.monotonic()
+                    self._obey(order_of(line))
                     if writer not in self._followers:
-                        self._add_follower(writer)
-                    if number := order_of(line).signal:
-                        self._signal(number)
+                        self._followers.add(writer)
+                        self._was_followed.set()
+                        writer.write(self._backlog.lines() + self._end)
             finally:
-                self._followers.pop(writer, None)
+                self._followers.discard(writer)
+                self._changed.set()
 
-    def _add_follower(self, writer: asyncio.StreamWriter) -> None:
-        self._followers[writer] = False
-        self._was_followed.set()
-        writer.write(b"".join(self._missed))
-        self._missed.clear()
-        self._missed_bytes = 0
+    def _obey(self, order: Order) -> None:
+        self._ordered_at = time.monotonic()
+        if order.receipt is not None and order.receipt.pid == self._launcher.pid:
+            self._backlog.confirm(order.receipt.number)
+            self._is_collected |= order.receipt.has_end
+            self._changed.set()
+        if order.signal:
+            self._signal(order.signal)
 
     async def _copy(self, pipe: asyncio.StreamReader, fd: int) -> None:
         splitter = Splitter()
-        while data := await pipe.read(CHUNK_BYTES):
+        async for data in _whole_lines(pipe):
             for piece in splitter.feed(data):
                 self._publish(piece, fd)
+            while self._backlog.is_full and self._launcher.returncode is None:
+                self._changed.clear()
+                await self._changed.wait()
         if splitter.held:
             self._publish(splitter.held, fd)
 
@@ -169,18 +209,10 @@ class Shim:
             self._last_kinds.add(piece.kind)
         if self._log is not None:
             self._log.put(piece if isinstance(piece, bytes) else _for_log(piece))
-        data = encode(Output(fd, piece.decode("latin-1")) if isinstance(piece, bytes) else piece)
-        for follower, was_behind in self._followers.items():
-            is_behind = self._followers[follower] = follower.transport.get_write_buffer_size() > BEHIND_BYTES
-            if not is_behind:
-                follower.write(data)
-            elif not was_behind:
-                follower.write(encode(Marked("output is dropped here: the connection is too slow", is_warning=True)))
-        if not self._is_followed():
-            self._missed.append(data)
-            self._missed_bytes += len(data)
-            while self._missed_bytes > MISSED_BYTES:
-                self._missed_bytes -= len(self._missed.popleft())
+        line = self._backlog.add(Output(fd, piece.decode("latin-1")) if isinstance(piece, bytes) else piece)
+        for follower in self._followers:
+            if follower.transport.get_write_buffer_size() <= BEHIND_BYTES:
+                follower.write(line)
 
     async def _watch_daemon(self) -> None:
         """End the launcher when the command and its daemon are gone."""
@@ -200,7 +232,7 @@ class Shim:
     def _shuts_down(self) -> None:
         self._is_shutdown = True
         why = f"its shim got SIGTERM {SHUTDOWN_S:g} s ago"
-        asyncio.get_running_loop().call_later(SHUTDOWN_S, self._end_launcher, why)
+        self._loop.call_later(SHUTDOWN_S, self._end_launcher, why)
 
     def _end_launcher(self, why: str) -> None:
         self._why = why
@@ -223,14 +255,25 @@ async def _probe(address: str, port: int) -> course.Reply:
     return "answers"
 
 
-async def _send_last(follower: asyncio.StreamWriter, data: bytes) -> None:
-    """Return when the follower has all output, or has read none for OUTPUT_S."""
-    follower.write(data)
-    left, read_at = 0, time.monotonic()
-    while (size := follower.transport.get_write_buffer_size()) and time.monotonic() < read_at + OUTPUT_S:
-        if size != left:
-            left, read_at = size, time.monotonic()
-        await asyncio.sleep(LOOK_S / 10)
+async def _whole_lines(pipe: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yield pieces that end with a line, unless it is a bar, very long, or left open. The command would break any other
+    for the lines of the next host."""
+    rest = b""
+    while True:
+        try:
+            async with aio.timeout(LOOK_S if rest else None):
+                data = await pipe.read(CHUNK_BYTES)
+        except TimeoutError:
+            data, rest = rest, b""
+            yield data
+            continue
+        if not data:
+            yield rest
+            return
+        lines, end, rest = (rest + data).rpartition(b"\n")
+        if b"\r" in rest or len(rest) >= CHUNK_BYTES:
+            end, rest = end + rest, b""
+        yield lines + end
 
 
 def _for_log(line: Marked) -> bytes:

@@ -22,11 +22,14 @@ from functools import partial
 from typing import Any, BinaryIO, NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
 from rdzv.net.endpoints import Endpoint
+from rdzv.node.cli.command import digest_of
 from rdzv.node.cli.scheduler import scheduler_job
 from rdzv.node.ssh import host_check, shim
-from rdzv.node.ssh.protocol import BEAT_S, Beat, Launch, Order, Request, encode, order_of
+from rdzv.node.ssh.host_files import HostFiles
+from rdzv.node.ssh.protocol import BEAT_S, Beat, Host, Launch, Order, Request, encode, order_of
 
 
 def main(fields: dict[str, Any]) -> NoReturn:
@@ -47,9 +50,10 @@ class Tether:
         """Check this host, and pass on the orders until the link or the launcher ends."""
         _start_thread(self._read_orders)
         _start_thread(self._beat)
-        verdict = host_check.check(self._request)
+        claim = _bind(f"rdzv-claim-{os.getuid()}-{digest_of(self._request.claim, self._request.node_name)}")
+        verdict = host_check.check(self._request, has_claim=claim is not None)
         self._send(encode(verdict))
-        if verdict.kind != "ready":
+        if verdict.kind == "unfit":
             return
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _outlast_shutdown)
@@ -58,17 +62,28 @@ class Tether:
             while (order := self._orders.get(timeout=self._request.patience_s)) is not None:
                 if order.start is not None and to_shim is None:
                     if order.may_start:
-                        self._start_shim(order)
+                        self._start_shim(order, verdict.host)
+                    if claim is not None:  # from now on, other commands find the shim
+                        claim.close()
                     to_shim = host_check.connect(shim.socket_name(self._request.job, self._request.node_name))
                     if to_shim is None:
-                        sys.stderr.write("its launcher has ended, or another user has taken its socket\n")
+                        self._send_stored_end()
                         return
                     _start_thread(partial(self._relay, to_shim))
                 if to_shim is not None:
                     with contextlib.suppress(OSError):  # the relay notices the end
                         to_shim.sendall(encode(order))
 
-    def _start_shim(self, order: Order) -> None:
+    def _send_stored_end(self) -> None:
+        files = HostFiles(self._request.job, self._request.node_name)
+        if (ended := files.read_end()) is None:
+            sys.stderr.write("its launcher has ended, or another user has taken its socket\n")
+            return
+        with contextlib.suppress(OSError):  # the record is gone then, and no later command gets this result
+            files.write_end(replace(ended, was_collected=True))
+        self._send(encode(ended))
+
+    def _start_shim(self, order: Order, host: Host) -> None:
         """Start the launcher, unless the node has one."""
         request = self._request
         options = order.start or []
@@ -80,18 +95,16 @@ class Tether:
         launch = Launch(
             job=request.job,
             node_name=request.node_name,
+            folder=request.folder,
+            program=host.program,
             argv=[*options, *request.argv],
             daemon=order.daemon,
             patience_s=request.patience_s,
             is_merged=request.is_merged,
         )
-        with socket.socket(socket.AF_UNIX) as listener:
-            try:
-                listener.bind(f"\0{shim.socket_name(request.job, request.node_name)}")
-            except OSError as error:
-                if error.errno == errno.EADDRINUSE:
-                    return
-                raise
+        if (listener := _bind(shim.socket_name(request.job, request.node_name))) is None:
+            return
+        with listener:
             listener.listen()
             self._shim = subprocess.Popen(
                 [sys.executable, "-c", shim.MAIN, str(listener.fileno())],
@@ -135,6 +148,19 @@ class Tether:
         with self._sending, contextlib.suppress(OSError):  # the link has ended, which the input shows too
             sys.stdout.buffer.write(line)
             sys.stdout.buffer.flush()
+
+
+def _bind(name: str) -> socket.socket | None:
+    """Return a socket with this abstract name. None: another process has the name."""
+    bound = socket.socket(socket.AF_UNIX)
+    try:
+        bound.bind(f"\0{name}")
+    except OSError as error:
+        bound.close()
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return None
+    return bound
 
 
 def _outlast_shutdown(*_: object) -> None:

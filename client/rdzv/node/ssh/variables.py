@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from rdzv.net import credentials
 from rdzv.node.cli.arguments import UsageError
-from rendezvousd.common.redaction import secret_values
+from rdzv.node.cli.command import digest_of
+from rendezvousd.common.redaction import has_secret_form, is_credential, secret_values
 
 GPUS = "CUDA_VISIBLE_DEVICES"
 _IMPOSED = re.compile(r"NCCL_.*|GLOO_.*|TORCH.*|PYTHONPATH|PYTHON_EXEC")
@@ -28,13 +29,18 @@ _OF_SCHEDULER = re.compile(
 )
 # They name the devices or the folders of one host, and a user may have meant them for all. So a line names them.
 _OF_HOST = re.compile(r"(?:CUDA|HIP|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK")
+_NETWORK_DEVICE = re.compile(r".*_(?:IFNAME|IFACE)|NCCL_IB_HCA|UCX_NET_DEVICES|NVSHMEM_HCA_LIST")
+# They travel, but say how a host is set up. So it is no mistake if a login has its own.
+_OF_SET_UP = re.compile(
+    r"LANG|LANGUAGE|TZ|(?:LC|XDG|CONDA)_.*|VIRTUAL_ENV|(?:CUDA|ROCM)_(?:HOME|PATH)|(?i:(?:https?|all|no)_proxy)"
+)
+_NAMED = re.compile(r"""["'](\w+)["']|\$\{?(\w+)""")
 _SCRATCH = ("TMPDIR", "TMP", "TEMP")
 _SECRET = re.compile(
     r"(?:^|_)(?:TOKEN|KEY|APIKEY|PASS|PAT|AUTH|DSN|COOKIE)(?:_|\d*$)|SECRET|PASSW(?:OR)?D|PASSPHRASE|CREDENTIAL|WEBHOOK",
     re.IGNORECASE,
 )
 _NAMES_A_FILE = re.compile(r".*_(?:FILE|PATH|DIR)|RENDEZVOUSD_TLS_KEY|GOOGLE_APPLICATION_CREDENTIALS")
-_PASSWORD_IN_URL = re.compile(r"://[^/\s@]+@")
 _SEARCH_PATH = re.compile(
     r"PATH|(?:PYTHON|MAN|INFO|MODULE|CLASS|C)PATH|(?:LD_LIBRARY|LIBRARY|PKG_CONFIG|CMAKE_PREFIX|C_INCLUDE|CPLUS_INCLUDE)_PATH"
 )
@@ -42,9 +48,11 @@ _SEARCH_PATH = re.compile(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Variables:
+    patterns: tuple[str, ...]  # of --env
     imposed: dict[str, str]  # they replace those of a login
     offered: dict[str, str]  # they apply unless the login sets them, and only under the command's user name
     left: tuple[str, ...]  # the names that stay behind, although the user may expect them on the hosts
+    settings: dict[str, str]  # the digests of the values that each host must have if the script names them
     of_own_login: dict[str, str]  # the environment in which the command's own machine begins, in place of a login
 
 
@@ -57,7 +65,8 @@ def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
     """Return what travels. `patterns`: of --env. Raises UsageError.
 
     Rule "Variables travel": A host gets all variables of the command, except those of a host, a login or a scheduler's
-    job, and those that look secret. Its login's values stay, except for those of NCCL, gloo, torch and --env.
+    job, and those that look secret. Its login's values stay, except for those of --env, and those of NCCL, gloo and
+    torch that name no network device. If the script names a setting that a host would lack, the job does not start.
     Why: A list of names misses some, and the job would then train with other settings.
     Checked in tests/node/unit/ssh/test_variables.py.
     """
@@ -77,12 +86,36 @@ def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
         elif _looks_secret(name, value):
             of_own_login[name] = value
             left.append(name)
-        elif _IMPOSED.fullmatch(name):
+        elif _IMPOSED.fullmatch(name) and not _NETWORK_DEVICE.fullmatch(name):
             imposed[name] = value
         else:
             offered[name] = of_own_login[name] = value
     of_own_login.pop("SSH_CONNECTION", None)  # it is about the user's way to this machine
-    return Variables(imposed=imposed, offered=offered, left=tuple(sorted(left)), of_own_login=of_own_login)
+    settings = {name: digest_of(environ[name]) for name in (*offered, *left) if _is_setting(name, environ[name])}
+    return Variables(
+        patterns=tuple(filter(None, patterns)),
+        imposed=imposed,
+        offered=offered,
+        left=tuple(sorted(left)),
+        settings=settings,
+        of_own_login=of_own_login,
+    )
+
+
+def for_other_user(offered: Mapping[str, str]) -> dict[str, str]:
+    """Return what is still offered to a login under another name."""
+    return {name: value for name, value in offered.items() if _IMPOSED.fullmatch(name)}
+
+
+def named_in(texts: Iterable[str], names: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the digest of the value of each of these variables that a source names. Empty: it is not set."""
+    found = {quoted or expanded for text in texts for quoted, expanded in _NAMED.findall(text)}
+    return {name: digest_of(environ[name]) if name in environ else "" for name in sorted(found.intersection(names))}
+
+
+def missing(variables: Variables, named: Mapping[str, str]) -> list[str]:
+    """Return the settings that the script names and a host lacks. `named`: that host's result of `named_in`."""
+    return [name for name, digest in named.items() if variables.settings[name] != digest]
 
 
 def combine(
@@ -128,8 +161,18 @@ def _named(environ: Mapping[str, str], patterns: Sequence[str]) -> set[str]:
     return named
 
 
+def _is_setting(name: str, value: str) -> bool:
+    if any(kind.fullmatch(name) for kind in (_OF_HOST, _OF_SET_UP, _NETWORK_DEVICE, _SEARCH_PATH)):
+        return False
+    return name not in _SCRATCH and not _has_secret_form(value) and not is_credential(name, value)
+
+
+def _has_secret_form(value: str) -> bool:
+    return not value.startswith(("/", "./")) and has_secret_form(value)  # a folder may be named like a token
+
+
 def _looks_secret(name: str, value: str) -> bool:
-    if _PASSWORD_IN_URL.search(value):
+    if _has_secret_form(value):
         return True
     if _NAMES_A_FILE.fullmatch(name):
         return False

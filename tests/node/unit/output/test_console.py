@@ -135,7 +135,7 @@ def test_the_outcome_is_one_line_with_the_root_cause(monkeypatch: pytest.MonkeyP
 
 def test_a_stopped_terminal_blocks_no_process_and_lost_lines_are_counted() -> None:
     ours, theirs = os.pipe()
-    console = Console("node", Writer(theirs, "node", pending_max=0))
+    console = Console("node", Writer(theirs, "node", pending_max=0, may_drop=True))
     line = "x" * 1000
     for _ in range(2 * OWN_MAX // len(line)):  # a pipe takes 64 KiB; then the writer blocks, and the queue fills
         console.log(LogLine(Topic.NEWS, line), 0)

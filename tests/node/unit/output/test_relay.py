@@ -6,6 +6,7 @@ import asyncio
 import os
 import pty
 import random
+import select
 import termios
 import threading
 import tty
@@ -221,12 +222,12 @@ def test_a_log_file_gets_all_output_and_matching_lines_are_copied(tmp_path: Path
     run(story)
 
 
-def test_a_console_that_is_not_read_blocks_no_worker_and_lost_lines_are_counted() -> None:
+def test_a_console_that_may_drop_blocks_no_worker_and_lost_lines_are_counted() -> None:
     lines, pending_max = 200_000, 1 << 20
 
     async def story() -> None:
         reader = PipeReader()
-        writer, relay = Writer(reader.theirs, "host", pending_max), Relay()
+        writer, relay = Writer(reader.theirs, "host", pending_max, may_drop=True), Relay()
         stream, fd = worker(relay, writer, 0)
         written = b"".join(b"%d %s\n" % (i, b"x" * 90) for i in range(lines))
         await in_thread(write, fd, written)
@@ -251,6 +252,63 @@ def test_a_console_that_is_not_read_blocks_no_worker_and_lost_lines_are_counted(
         assert dropped > 0
 
     run(story)
+
+
+def test_a_pipe_that_is_not_read_slows_the_worker_down_and_gets_all_lines() -> None:
+    pending_max = 1 << 20
+    written = b"".join(b"%d %s\n" % (i, b"x" * 90) for i in range(100_000))
+
+    async def story() -> None:
+        reader = PipeReader()
+        writer, relay = Writer(reader.theirs, "host", pending_max), Relay()
+        stream, fd = worker(relay, writer, 0)
+        writing = asyncio.ensure_future(in_thread(write, fd, written))
+        while not writer.is_full or select.select((), (fd,), (), 0)[1]:
+            await asyncio.wait({writing}, timeout=0.01)
+        assert not writing.done()
+        assert writer._pending < 2 * pending_max
+        reader.start()
+        await writing
+        os.close(fd)
+        await relay.finish([stream])
+        await relay.close()
+        await writer.flush()
+        writer.close()
+        assert reader.end().replace(b"[host:0] ", b"") == written
+        assert not writer.loss
+
+    run(story)
+
+
+def test_a_signal_ends_the_wait_for_a_reader_and_that_is_a_loss(monkeypatch) -> None:
+    monkeypatch.setattr("rdzv.node.output.writer.STALL_S", 0.01)
+    reader = PipeReader()
+    writer = Writer(reader.theirs, "host")
+    writer.put(b"x\n" * (1 << 20))
+
+    async def story() -> None:
+        flushing = asyncio.ensure_future(writer.flush())
+        assert not (await asyncio.wait({flushing}, timeout=0.1))[0]
+        writer.hurry()
+        await flushing
+
+    run(story)
+    assert writer.loss == "its reader was too slow"
+    reader.start()
+    writer.close()
+    writer._thread.join()
+    reader.end()
+
+
+@pytest.mark.parametrize(("own", "losses"), [(False, ["No space left on device"]), (True, [])])
+def test_only_a_failed_write_of_a_workers_output_is_a_loss(own, losses) -> None:
+    seen = []
+    with open("/dev/full", "wb") as full:
+        writer = Writer(full.fileno(), "host", on_loss=seen.append)
+        for _ in range(3):
+            writer.put(b"line\n", own=own)
+        writer.close()
+    assert seen == losses
 
 
 def test_on_a_terminal_the_worker_has_a_terminal_of_the_same_size() -> None:
@@ -317,6 +375,7 @@ def test_a_closed_console_is_no_error() -> None:
             await relay.finish([stream])
             writer.close()
             os.close(theirs)
+            assert not writer.loss
 
     run(story)
 

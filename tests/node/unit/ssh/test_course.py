@@ -1,6 +1,7 @@
 """Which hosts start again, and how the command ends."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.node.ssh import course
 from rdzv.node.ssh.course import Again, Begin, End, Sight, Situation, exit_code, failure, problems, refusal_code
@@ -20,7 +21,7 @@ def runs(job):
 
 
 def ended(code, job=JOB, **facts):
-    return Host(ended=Ended(job=job, code=code, **facts), ended_ago_s=50)
+    return Host(ended=Ended(job=job, code=code, **{"program": "p", **facts}), ended_ago_s=50, program="p", script="s")
 
 
 def test_hosts_return_after_a_signal_and_not_against_an_operator():
@@ -45,13 +46,46 @@ def test_a_later_command_leaves_out_drained_removed_and_bad_hosts_of_this_job():
         ([runs(OTHER)], LIVE, Begin.OTHER_RUNS),
         ([Host()], Sight(tag="t", nodes=frozenset("a"), runs_another=True), Begin.OTHER_RUNS),
         ([ended(0, is_outcome=True), ended(93)], Sight(), Begin.SUCCEEDED),
-        ([Host()], Sight(tag="t", has_ended=True, has_succeeded=True), Begin.SUCCEEDED),
+        ([Host()], Sight(tag="t", has_ended=True, has_succeeded=True), Begin.UNKNOWN_SUCCEEDED),
+        ([ended(0, is_outcome=True, program="")], Sight(), Begin.UNKNOWN_SUCCEEDED),
+        ([ended(0, is_outcome=True), ended(0, is_outcome=True, was_collected=True)], Sight(), Begin.COLLECTED),
+        ([ended(0, is_outcome=True), ended(0, is_outcome=True, program="old")], Sight(), Begin.OTHER_SUCCEEDED),
+        ([ended(0, is_outcome=True), ended(1, is_outcome=True)], Sight(), Begin.START),
         ([ended(0, OTHER, is_outcome=True)], Sight(), Begin.OTHER_SUCCEEDED),
         ([ended(1, is_outcome=True)], Sight(tag="t", has_ended=True), Begin.START),
     ],
 )
 def test_a_command_starts_follows_or_refuses(hosts, sight, begin):
     assert course.begin(JOB, hosts, sight) is begin
+
+
+def test_a_script_that_is_edited_only_on_the_commands_machine_has_not_succeeded():
+    hosts = [ended(0, is_outcome=True)]
+    assert course.begin(JOB, hosts, Sight(), "s") is Begin.SUCCEEDED
+    assert course.begin(JOB, hosts, Sight(), "edited") is Begin.OTHER_SUCCEEDED
+
+
+def test_of_two_commands_that_have_each_claimed_a_host_one_owns_the_job():
+    def verdicts(claimed):
+        found = {name: Verdict("ready", host=Host(boot="b", has_claim=name == claimed)) for name in "cb"}
+        return {**found, "a": Verdict("cut off")}
+
+    assert [course.is_owner(verdicts(name)) for name in "bc"] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("job", "folder", "is_named", "is_twin"),
+    [
+        (replace(JOB, run_id="ssh-1"), "/work", False, True),
+        (JOB, "/work", True, True),
+        (replace(JOB, run_id="other"), "/work", True, False),
+        (OTHER, "/work", False, False),
+        (JOB, "/elsewhere", False, False),
+    ],
+)
+def test_which_earlier_launcher_is_in_the_way(job, folder, is_named, is_twin):
+    earlier = Running(job=JOB, node_name="a", pid=1, folder="/work")
+    assert course.is_twin(earlier, job, folder, is_named=is_named) is is_twin
 
 
 @pytest.mark.parametrize(

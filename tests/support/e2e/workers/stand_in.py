@@ -32,7 +32,7 @@ from typing import Any
 
 STEP_S = 0.05
 HARNESS_DIR = Path(os.environ["HARNESS_DIR"])
-NODE = os.environ["HARNESS_NODE"]
+NODE = os.environ.get("HARNESS_NODE", "head")  # the machine of `rdzvrun --hosts` has no login
 ENV_PREFIXES = ("TORCH", "RENDEZVOUSD_", "MASTER_", "ROLE_", "GROUP_", "LOCAL_", "OMP_", "RANK", "WORLD_SIZE")
 
 Reduce = Callable[[list[int]], list[int]]  # the greatest of each number among all ranks

@@ -53,8 +53,12 @@ class WorkerWatcher:
         output: OutputMemory,
         last_lines: Callable[[], list[str]],
         on_crash: Callable[[WorkerExited], None],
+        is_held: Callable[[], bool],
     ) -> None:
-        """`last_lines` returns output without secrets. `on_crash` gets the end of a worker that still dumps core."""
+        """`last_lines` returns output without secrets. `on_crash` gets the end of a worker that still dumps core.
+        `is_held` returns whether the workers must wait for the reader of their output."""
+        self._is_held = is_held
+        self._held_at = math.inf
         self._output = output
         self._on_crash = on_crash
         self.has_services = bool(options.needs)
@@ -123,7 +127,11 @@ class WorkerWatcher:
             self._apply(facts.OnlyDumps(group.round_uid))
         if group.phase is not WorkerGroupPhase.RUNNING:
             return
-        if self._options.service or self._pages.round_uid == group.round_uid:
+        is_held = self._is_held()
+        self._held_at = min(self._held_at, self._now()) if is_held else math.inf
+        if (held_s := self._now() - self._held_at) >= self._options.warn_after_s > 0:
+            self.warn_once("held", messages.waits_for_reader(held_s))
+        if not is_held and (self._options.service or self._pages.round_uid == group.round_uid):
             self._alerts.poll(agent, group, self._now())
         self._poll_core_dumps(group)
 
@@ -167,7 +175,9 @@ class WorkerWatcher:
             for rank, page in pages.items()
         }
         were_near = {rank for rank, idle in self.idle.items() if idle.is_nearly_overdue}
-        if limits.for_rescue:
+        if self._is_held():
+            self.idle = self._progress.excuse(readings)
+        elif limits.for_rescue:
             self._poll_pauses(group, readings)
         else:
             self._sampler.look_inside(self._progress.watches)
