@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 OPEN_S = 6.0  # that the daemon waits for its folder before it serves without it
 INTERVAL_S = 1.0  # between two writes of a live job
+RETURN_S = 2.5  # nodes try to reach a lost daemon at least once a second
 NOT_RETURNED = "no node has returned since the daemon was restarted, so its outcome is unknown"
 
 
@@ -125,7 +126,7 @@ class LocalTerm:
             await self._write_jobs()
 
     def _await_nodes(self, job: Job) -> None:
-        """List a stored job as ended after the recovery window, and give it up after its join timeout."""
+        """List a stored job as ended if its nodes do not return at once, and give it up after its join timeout."""
         engine, run_id = self._engine, job.run_id
         live = engine.job_entries.get(run_id)
         if live is not None and live.job.uid == job.uid:
@@ -133,7 +134,7 @@ class LocalTerm:
             self._unlisted.pop(run_id, None)
             return
         waited_s = engine.now() - job.began_at
-        if run_id in self._unlisted and (live is not None or waited_s >= job.spec.timing.recovery_s):
+        if run_id in self._unlisted and (live is not None or waited_s >= RETURN_S):
             self._leader_gate.accounts.add(self._unlisted.pop(run_id))
         if run_id not in self._unlisted and waited_s >= job.spec.timing.join_s:
             del engine.earlier[run_id]

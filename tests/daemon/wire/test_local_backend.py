@@ -87,7 +87,7 @@ def test_an_ended_job_keeps_its_story_and_its_end_time(tmp_path, listen, backend
 
 def test_a_stored_job_whose_nodes_stay_away_has_no_outcome_and_one_message(tmp_path, listen):
     events = tmp_path / "events"
-    options = ["--join-timeout=1", "--recovery=0.1", f"--on-event=cat >>{events}"]
+    options = ["--join-timeout=1", f"--on-event=cat >>{events}"]
 
     async def before():
         async with cast(listen) as make:
