@@ -71,12 +71,12 @@ def adopt(repeat: int) -> list[Case]:
 
     async def story(scene: Scenario) -> None:
         (port,) = free_ports(1)
-        daemon = start_daemon(scene, port)
+        daemon = start_daemon(scene, port, "--backend=memory")
         async with attending([f"127.0.0.1:{port}"], NODES) as attendees:
             for _ in range(repeat):
                 sigkill(daemon.pid)
                 daemon.wait()
-                daemon = start_daemon(scene, port)
+                daemon = start_daemon(scene, port, "--backend=memory")
                 await _again(case, "ours", attendees, time.time())
 
     with scenario() as scene:

@@ -29,6 +29,17 @@ def test_too_few_nodes(served: DaemonProcess) -> None:
     play(served, story)
 
 
+def test_a_job_is_well_while_it_makes_steps(served: DaemonProcess) -> None:
+    async def story(rdzvctl: Rdzvctl, make: Make) -> None:
+        await started(node := make("well", "a", "1"))
+        await node.heartbeat(progress=pb.Progress(workers=1, counted_steps=7, step_us=200_000))
+        assert "To do" not in await rdzvctl.shows("It makes steps, and is well.", "why", "well")
+        await node.heartbeat(progress=pb.Progress(workers=1, counted_steps=7, step_us=200_000, idle_ms=20_000))
+        assert "is well" not in await rdzvctl.shows("If training makes no progress", "why", "well")
+
+    play(served, story)
+
+
 def test_a_worker_that_fails_on_every_start(served: DaemonProcess) -> None:
     async def story(rdzvctl: Rdzvctl, make: Make) -> None:
         node = make("failing", "a", "1", max_restarts=2)

@@ -95,11 +95,11 @@ def test_a_job_is_explained_after_a_requeue_and_after_it_has_made_room(tmp_path,
 
 
 def test_one_node_of_a_long_job_gets_the_page_for_its_report(tmp_path, tokens):
-    def claim(node, uptime_s):
-        fields = {"run_id": "job", "node_uid": node.state.node_uid, "uptime_ms": uptime_s * 1000}
+    def claim(node, uptime_s, path=""):
+        fields = {"run_id": "job", "node_uid": node.state.node_uid, "uptime_ms": uptime_s * 1000, "path": path}
         return call(served.endpoint, "Rendezvous/ClaimReport", secret=NODE, **fields).page
 
-    async def story(_, make):
+    async def story(rdzvctl, make):
         nodes = [make("job", name, "2") for name in "ab"]
         await started(*nodes)
         assert not await in_thread(claim, nodes[0], 301), "the job goes on"
@@ -107,6 +107,8 @@ def test_one_node_of_a_long_job_gets_the_page_for_its_report(tmp_path, tokens):
         assert not await in_thread(claim, nodes[0], 299)
         (page,) = filter(None, await asyncio.gather(*(in_thread(claim, node, 301) for node in nodes)))
         assert json.loads(page)["causes"]["1"]["output"] == "ValueError: row 17"
+        await in_thread(claim, nodes[1], 0, "/logs/job.html")
+        await rdzvctl.shows("Its report is /logs/job.html on b.", "why", "job")
 
     with daemon(tmp_path, tokens) as served:
         play(served, story)

@@ -162,6 +162,24 @@ def test_an_ended_job_stays_its_users_when_another_one_takes_the_run_id(tmp_path
 
 
 @needs_root
+def test_a_stored_ended_job_stays_its_users(tmp_path):
+    async def before(alice, *_):
+        await started(node := alice.make("job", "a", "1"))
+        await fail(node)
+
+    async def after(alice, bob, _):
+        assert PRIVATE in (await alice.rdzvctl("why", "job")).out
+        assert "no launcher of job has sent lines" in (await alice.rdzvctl("logs", "job")).error
+        for command in ("why", "logs"):
+            assert "another user" in (await bob.rdzvctl(command, "job")).error
+        assert (await bob.get("/api/job?id=job"))[0] == 403
+
+    listen = f"127.0.0.1:{free_port()}"
+    for story in (before, after):
+        play(tmp_path, story, listen=listen)
+
+
+@needs_root
 def test_a_job_keeps_its_user_across_a_restart_of_the_daemon(tmp_path):
     async def before(alice, *_):
         await alice.rdzvctl.shows("no job", "jobs")  # until the daemon leads

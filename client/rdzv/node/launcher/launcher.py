@@ -231,8 +231,12 @@ class Launcher(NodeDriver):
 
     def _end_session(self) -> None:
         """Claim the report first, because a hosted daemon ends with its last session. Saving does not wait for it."""
-        self._claiming = self._tasks.create_task(self._reporter.claim(self._agent, self._exit.result(), self._session))
+        self._claiming = self._tasks.create_task(self._last_calls())
         self._claiming.add_done_callback(lambda _: self._running_session.cancel())
+
+    async def _last_calls(self) -> None:
+        await self._logs.finish()
+        await self._reporter.claim(self._agent, self._exit.result(), self._session)
 
     def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
         self._console.finish(end, notes)

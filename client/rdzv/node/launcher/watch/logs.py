@@ -43,6 +43,11 @@ class LogReplies:
             self._replies.add(task)
             task.add_done_callback(self._replies.discard)
 
+    async def finish(self) -> None:
+        """Return when all replies are sent. The daemon asks for the lines of a failed worker just before the end."""
+        if self._replies:
+            await asyncio.wait(self._replies, timeout=SEND_S)
+
     async def _send(self, channel: Any, wanted: pb.LogsWanted) -> None:
         workers = await run_blocking(lambda: self.read(wanted), within_s=None)
         request = pb.SendLogsRequest(run_id=wanted.request.run_id, request_id=wanted.request_id, workers=workers)
