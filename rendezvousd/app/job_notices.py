@@ -51,6 +51,8 @@ class JobNotices:
     def _find(self, job: Job, known: _Known) -> list[Event]:
         happened = [recorded.event for recorded in known.recorded]
         known.recorded.clear()
+        if job.ending is not None and not any(event.kind is JobEventKind.JOB_ENDED for event in happened):
+            return []  # the end is the last message
         now = self._engine.now()
         hosts = notifier.for_messages(job, now)
         raised = {event.text for event in happened if event.kind is JobEventKind.ALERT}

@@ -251,10 +251,7 @@ class Pages:
                 rests_until = made_at + max(FRESH_S, nodes * FRESH_NODE_S)
                 stale_at = made_at + max(FRESH_S, nodes * UNCHANGED_NODE_S)
                 kept = self._kept[run_id, pattern, caller] = Kept(engine, job, data, rests_until, stale_at)
-        # Another run may have replaced the job while this request waited.
-        if job is not None and not _is_meant(job.uid, request.query.get("uid", "")):
-            return await self._state(request)
-        return kept.data
+            return kept.data
 
     async def _make(self, engine: Engine, run_id: str, pattern: str, caller: Caller) -> bytes:
         if self._views is None or self._views.engine is not engine:

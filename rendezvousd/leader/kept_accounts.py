@@ -11,12 +11,13 @@ import asyncio
 import contextlib
 import logging
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 
 import msgspec
 from msgspec.structs import replace
 
 from rendezvousd.backends.base import DurableStores
+from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
@@ -83,13 +84,21 @@ class KeptAccounts:
         wanted = {account.job_uid: account for account in self._accounts.latest()}
         for job_uid, account in wanted.items():
             if self._stored.get(job_uid) is not account:
-                await self._stores.write(JobUid(job_uid), {VERSION: self._encode(account)})
+                await _attempt(self._stores.write(JobUid(job_uid), {VERSION: self._encode(account)}))
                 self._stored[job_uid] = account
         for job_uid in self._stored.keys() - wanted.keys():
-            await self._stores.drop(JobUid(job_uid))
+            await _attempt(self._stores.drop(JobUid(job_uid)))
             del self._stored[job_uid]
 
     def _encode(self, account: Account) -> bytes:
         """Return the record. If it is too large for one write, it lacks the tracebacks of the single rounds."""
         fits = account.size <= self._stores.bytes_max
         return msgspec.msgpack.encode(account if fits else replace(account, causes=zlib.compress(b"{}")))
+
+
+async def _attempt(write: Awaitable[None]) -> None:
+    """An account that etcd refuses must not keep the others out. Raises NotLeader."""
+    try:
+        await write
+    except EtcdError as error:
+        log.warning("the account of an ended job is not stored or removed: %s", error)

@@ -27,6 +27,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 REPLY_S = 3.0
 NODES_MAX = 64  # that one call asks
 REPLY_BYTES = 256 << 10  # of the lines of one node
+RESTART_S = 1.0  # from a failure until its lines are fetched
 KEPT_RANKS = 4
 KEPT_BYTES = 16 << 10  # of each, for the two rounds that a launcher has
 
@@ -39,6 +40,7 @@ class LogCalls:
     def __init__(self, leader_gate: LeaderGate) -> None:
         self._leader_gate = leader_gate
         self._waiting: dict[tuple[str, str], Reply] = {}  # by run id and request id
+        self._due: dict[str, asyncio.TimerHandle] = {}  # by job uid
         self._collecting: set[asyncio.Task[None]] = set()
         leader_gate.on_open.append(lambda engine: engine.history.on_event.append(partial(self._note, engine)))
 
@@ -59,21 +61,33 @@ class LogCalls:
             return pb.GetLogsReply(nodes=found)
 
     def _note(self, engine: Engine, recorded: Recorded) -> None:
-        """Ask for the lines of failed workers. The request goes out with the change, so no launcher has exited."""
+        """Ask for the lines of failed workers. At the end of a job the request goes out with the outcome, before any
+        launcher exits. Otherwise it waits, so that it does not slow the restart."""
         if recorded.event.kind is not JobEventKind.ROUND_BROKE:
             return
         job = engine.job_entries[recorded.run_id].job
         number = recorded.event.round
+        if not (failed := _failed(job, number)):
+            return
+        if (earlier := self._due.pop(job.uid, None)) is not None:
+            earlier.cancel()
+        ask = partial(self._keep_lines, engine, job, number, failed)
+        if job.ending is None:
+            self._due[job.uid] = asyncio.get_running_loop().call_later(RESTART_S, ask)
+        else:
+            ask()
+
+    def _keep_lines(self, engine: Engine, job: Job, number: int, failed: list[tuple[Node, int]]) -> None:
+        self._due.pop(job.uid, None)
         requests = contextlib.ExitStack()
         asked = [
             (node, self._request(engine, node, pb.GetLogsRequest(run_id=job.run_id, rank=rank), KEPT_BYTES, requests))
-            for node, rank in _failed(job, number)
+            for node, rank in failed
         ]
-        if asked:
-            task = asyncio.create_task(_collect(engine, job, number, asked))
-            self._collecting.add(task)
-            task.add_done_callback(self._collecting.discard)
-            task.add_done_callback(lambda _: requests.close())
+        task = asyncio.create_task(_collect(engine, job, number, asked))
+        self._collecting.add(task)
+        task.add_done_callback(self._collecting.discard)
+        task.add_done_callback(lambda _: requests.close())
 
     async def send_logs(self, request: pb.SendLogsRequest, _context: Context) -> pb.SendLogsReply:
         reply = self._waiting.get((request.run_id, request.request_id))
@@ -127,7 +141,8 @@ async def _collect(engine: Engine, job: Job, number: int, asked: list[tuple[Node
         workers = [worker for worker in found.workers if worker.round == number][-1:]
         if workers and workers[0].ByteSize() <= 2 * KEPT_BYTES:
             kept.nodes.add(node_name=found.node_name, has_replied=True, service=found.service, workers=workers)
-    if kept.nodes:
+    known = pb.GetLogsReply.FromString(engine.history.last_words(job).lines).nodes
+    if kept.nodes and not (known and known[0].workers[0].round > number):
         engine.history.add_last_words(job, lines=kept.SerializeToString())
 
 

@@ -26,7 +26,7 @@ function decoded(text) {
 function open() {
   const [, name, rest = ""] = /^#?([^?]*)(?:\?(.*))?$/.exec(location.hash);
   const options = new URLSearchParams(rest);
-  const query = { id: decoded(name), uid: options.get("uid") ?? "" };
+  const query = { id: decoded(name), uid: (name && options.get("uid")) || "" };
   let isFirst = true;
   const clear = (status) => {
     $("jobs").hidden = $("job").hidden = true;
@@ -40,6 +40,7 @@ function open() {
   if (!query.id) setFilter(options);
   $("newest-link").href = addressOf({ id: query.id });
   follow(query, (state) => {
+    if (query.uid && ![state.job?.tag, state.job?.uid].includes(query.uid)) return; // it was replaced at this moment
     setText($("daemon"), state.daemon ?? "");
     $("newest").hidden = !state.hasLater;
     if (state.job) showJob(state);

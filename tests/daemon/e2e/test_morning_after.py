@@ -15,7 +15,7 @@ if os.environ["RANK"] == "0":
     print("rank 0 is well", flush=True)
     time.sleep(1000)
 print("opening part 17 with", os.environ["HF_TOKEN"], flush=True)
-raise OSError("the archive ends too early")
+raise OSError(os.environ["HF_TOKEN"] + ": the archive ends too early")
 """
 
 
@@ -36,13 +36,17 @@ def test_the_lines_of_the_failed_rank_outlive_the_daemon_and_are_for_operators(j
     monkeypatch.setenv("RENDEZVOUSD_TOKEN", secrets["operator"])
     lines = rdzvctl.run("logs", "job").out.splitlines()
     assert lines[0] == "[a:1 round 1] opening part 17 with [removed]"
-    assert lines[-1] == "[a:1 round 1] OSError: the archive ends too early"
+    assert lines[-1] == "[a:1 round 1] OSError: [removed]: the archive ends too early"
     assert rdzvctl.run("logs", "job", "--rank=0").code != 0
     monkeypatch.setenv("RENDEZVOUSD_TOKEN", secrets["reader"])
     refused = rdzvctl.run("logs", "job")
     assert (refused.code, refused.out) == (1, "")
     (event,) = map(json.loads, events.read_text().splitlines())
-    assert (event["kind"], event["exit_code"], event["text"].endswith("ends too early")) == ("end", 1, True)
+    assert (event["kind"], event["exit_code"], event["text"].rpartition("OSError: ")[2]) == (
+        "end",
+        1,
+        "[removed]: the archive ends too early",
+    )
 
 
 def test_the_daemon_reports_the_death_of_the_last_node(jobs):

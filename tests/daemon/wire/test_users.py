@@ -62,7 +62,7 @@ class User:
         return await in_thread(read)
 
 
-def play(directory, story, *options):
+def play(directory, story, *options, listen=""):
     """Run the story with Alice, Bob and root."""
     http = free_port()
 
@@ -75,7 +75,7 @@ def play(directory, story, *options):
                 people.append(User(await enter(cast(at)), Rdzvctl(at), channel, page))
             await story(*people)
 
-    with daemon(directory, f"--http=127.0.0.1:{http}", *options) as served:
+    with daemon(directory, f"--http=127.0.0.1:{http}", *options, listen=listen) as served:
         asyncio.run(scene(served.port))
 
 
