@@ -52,6 +52,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     from rdzv.node.cli import nesting
     from rdzv.node.cli.arguments import read
     from rdzv.node.cli.devices import BrokenHost
+    from rdzv.node.cli.job_size import check_size
     from rdzv.node.cli.options import UsageError, interpret
     from rdzv.node.processes import debugger
 
@@ -74,6 +75,8 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         options = replace(interpret(line, os.environ), replaces=replaces, ended_launches=ended_launches)
         options = _for_debugger(options) if is_debugged else options
         nesting.check_own_job(options, outer, os.environ)
+        if not outer:  # a worker's own job has the variables of the outer one's scheduler
+            check_size(options, line, os.environ)
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         return USAGE

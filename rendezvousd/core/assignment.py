@@ -9,9 +9,8 @@ from msgspec import Struct
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
 from rendezvousd.core import readiness
-from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
-from rendezvousd.core.rules import ending, growth, peers, recover, rescue, sealing, silence, worker_lease
+from rendezvousd.core.rules import ending, growth, peers, programs, recover, rescue, sealing, silence, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
 
 
@@ -35,6 +34,14 @@ def active_round_uid(job: Job) -> RoundUid:
     return job.running.uid if job.running is not None else NO_ROUND
 
 
+def link(job: Job) -> bytes:
+    """Return the paths at which the members of the running round meet without a daemon. Empty: some cannot."""
+    round_ = job.running
+    if round_ is None or not 1 < len(round_.seats) == job.counts.linked:
+        return b""
+    return job.nodes[round_.master.uid].paths
+
+
 def hang_check(job: Job) -> int:
     """Return the number of the last hang check of the running round. 0: there was none."""
     return job.running.hang_check.number if job.running is not None else 0
@@ -46,8 +53,8 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
         return departure
     node = job.nodes.get(uid)
     if job.ending is not None:
-        is_its_own = node is None or node.worker_group is not None or was_run(node.command, job.ending.ran)
-        return job.ending if is_its_own else Departure(by=DAEMON, reason=NOT_RUN, exit_code=USAGE)
+        why = "" if node is None else programs.why_not_its_own(job, job.ending, node)
+        return Departure(by=DAEMON, reason=why, exit_code=USAGE) if why else job.ending
     if node is not None and node.leaving is not None:
         return node.leaving
     round_ = job.running
@@ -57,7 +64,8 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
         return _until(WaitReason.COOLDOWN, node.cooling_until_at, now)
     if node is not None and node.unfit:
         return Waiting(WaitReason.COOLDOWN, None)
-    if node is not None and node.spec.is_service and round_ is not None and not silence.is_taken_over(job):
+    is_spare = node is not None and (node.spec.is_service or node.is_outside)
+    if is_spare and round_ is not None and not silence.is_taken_over(job):
         return Waiting(WaitReason.SPARE, None)
     return next_decision(job, now)
 

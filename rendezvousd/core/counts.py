@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import RescueState, WorkerGroupPhase
 from rendezvousd.core import shape
+from rendezvousd.core.census import NO_ENTRY, Entry, Version
 from rendezvousd.core.health import BUILT_IN, unfit
 from rendezvousd.core.lease_math import pace
 from rendezvousd.core.lineup import Part
@@ -82,15 +83,28 @@ def offer_state(job: Job, node: Node) -> OfferState:
 
 def update_node(job: Job, node: Node, now: float) -> Job:
     """Return the job with this version of the node, after updating its offer state, its deadline and the counts."""
-    node = _derive(job, node, now)
     before = job.nodes.get(node.uid)
+    if (counted := _entry(node)) != node.counted:
+        node = replace(node, counted=counted)
+    node = _derive(job, node, now)
     if before is not None and before == node:
         return job
     counts = _moved(job.counts, before, node)
     domains = shape.moved(job.domains, size, before, node) if (size := job.spec.segment_size) else job.domains
     nodes = job.nodes.set(node.uid, node)
     parts = _moved_part(job, job.parts, node, before, node)
-    return replace(job, nodes=nodes, counts=counts, parts=parts, domains=domains, scan_at=sooner(job.scan_at, node))
+    census = job.census.moved(NO_ENTRY if before is None else before.counted, node.counted)
+    scan_at = sooner(job.scan_at, node)
+    return replace(job, nodes=nodes, counts=counts, parts=parts, domains=domains, census=census, scan_at=scan_at)
+
+
+def _entry(node: Node) -> Entry:
+    if (program := node.program) is None or node.leaving is not None:
+        return NO_ENTRY
+    version = Version(node.spec.role, program.name, program.content) if program.content else None
+    if node.worker_group is None:
+        return Entry(version, new=node.call)
+    return Entry(version, agreed=node.call if program.is_agreed else None)
 
 
 def drop_node(job: Job, uid: NodeUid) -> Job:
@@ -100,9 +114,8 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
         return job
     domains = shape.moved(job.domains, size, node, None) if (size := job.spec.segment_size) else job.domains
     parts = _moved_part(job, job.parts, node, node, None)
-    return replace(
-        job, nodes=job.nodes.delete(uid), counts=_moved(job.counts, node, None), parts=parts, domains=domains
-    )
+    counts, census = _moved(job.counts, node, None), job.census.moved(node.counted, NO_ENTRY)
+    return replace(job, nodes=job.nodes.delete(uid), counts=counts, parts=parts, domains=domains, census=census)
 
 
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
@@ -146,6 +159,9 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
     if node.health is not None or node.unfit:
         why = "" if new is OfferState.RUNNING else unfit(node.health, job.distrusted)
         node, member = node if why == node.unfit else replace(node, unfit=why), member and not why
+    if job.outvoted or node.is_outside:
+        is_outside = new is OfferState.READY and node.counted.version in job.outvoted
+        node, member = replace(node, is_outside=is_outside), member and not is_outside
     is_same = new is node.offer_state and node.uid in job.nodes
     if is_same and (not restart or node.overdue):
         return node if member == node.member else replace(node, member=member)
@@ -190,6 +206,7 @@ def _counted_in_part(node: Node) -> tuple[str, ...]:
     elif state is OfferState.RUNNING:
         if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
             fields.append("training")
+        fields += ("linked",) if node.work is not None and node.work.has_link else ()
     elif state is OfferState.BUSY:
         in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
         fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)

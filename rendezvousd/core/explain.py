@@ -18,6 +18,7 @@ from rendezvousd.core.rules import (
     ending,
     growth,
     health,
+    programs,
     recover,
     rescue,
     resize,
@@ -159,6 +160,8 @@ def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | Non
         return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + age_text(now - job.began_at)
+    if node is not None and node.is_outside:
+        return f"job {job.run_id!r} has been running for {lasted}{programs.explain(job)}"
     if node is not None and node.spec.is_service:
         why = f"and has all nodes of {node.spec.part}"
     elif len(round_.seats) >= job.spec.max_nodes:
@@ -273,14 +276,15 @@ def getting_ready(job: Job) -> str:
 def _sitting_out(job: Job, now: float) -> str:
     """Return which nodes sit out, for how long and why, as the end of a longer line. Empty: none."""
     if not job.counts.sitting_out:
-        return health.explain(job)
+        return health.explain(job) + programs.explain(job)
     nodes = [n for n in job.nodes.values() if n.cooling_until_at is not None and n.leaving is None]
     texts = [
         f"{n.name} sits out for {_left(n.cooling_until_at, now)}: {n.sits_out.text}"
         for n in nsmallest(NAMES_MAX, nodes, key=lambda n: n.arrival)
         if n.cooling_until_at is not None
     ]
-    return "".join(f"; {text}" for text in first_few(texts, "sit out", total=len(nodes))) + health.explain(job)
+    sitting = "".join(f"; {text}" for text in first_few(texts, "sit out", total=len(nodes)))
+    return sitting + health.explain(job) + programs.explain(job)
 
 
 def _recovering(job: Job, recovery: Recovery, now: float) -> str:

@@ -42,6 +42,7 @@ from rendezvousd.core.rules import (
     notifier,
     pauses,
     peers,
+    programs,
     recover,
     report,
     rescue,
@@ -110,7 +111,7 @@ def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> t
 def settle(job: Job, now: float, limits: Limits) -> Job:
     """Return the job after all rules were applied at `now`."""
     job = worker_lease.note_lease(job)
-    job = silence.settle(job, limits, now)
+    job = silence.settle(programs.settle(job, limits, now), limits, now)
     job = _recover(job, limits, now)
     job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = notifier.settle(job)  # its loss may end a job that is being drained
@@ -127,6 +128,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = notifier.settle(job)  # a job that ends keeps its notifier
     job = root_cause.fix_root_cause(job, now)
     job = bad_hosts.end_pauses(job, now)
+    job = programs.settle(job, limits, now)  # members may have gone
     job = ending.succeed(job, now)
     job = ending.note_short(job, now)
     job = ending.fail_if_hopeless(job, now)

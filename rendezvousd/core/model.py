@@ -28,8 +28,10 @@ from rendezvousd.common.model import (
     StopPromise,
     WorkerGroupPhase,
 )
+from rendezvousd.common.program import Program
 from rendezvousd.common.services import Need
 from rendezvousd.common.vitals import Description
+from rendezvousd.core.census import NO_ENTRY, Call, Census, Entry, Version
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
 from rendezvousd.core.ledger import Fault, Host, Kind, Ledger, Standing
@@ -290,6 +292,8 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     offer_state: OfferState = OfferState.UNREADY
     member: bool = False  # it has a seat of the last round
     unfit: str = ""  # the health checks that keep it from a seat
+    is_outside: bool = False  # it is ready, but its script differs from that of the job
+    counted: Entry = NO_ENTRY  # in the job's census
     state_at: float = 0.0  # when it got this offer state
     due_at: float | None = None  # when it must have changed its offer state
     overdue: bool = False  # it did not change in time; no other node waits for it
@@ -302,7 +306,20 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     @property
     def usable(self) -> bool:
         """Whether the node can get a seat in the next round."""
-        return self.leaving is None and not self.overdue and self.cooling_until_at is None and not self.unfit
+        is_barred = self.overdue or self.unfit or self.is_outside
+        return self.leaving is None and self.cooling_until_at is None and not is_barred
+
+    @property
+    def program(self) -> Program | None:
+        """What is compared with the other nodes. None: nothing."""
+        program = None if self.work is None else self.work.program
+        return None if program is None or program.is_free else program
+
+    @property
+    def call(self) -> Call | None:
+        """None: its arguments are unknown, or may differ from those of the others."""
+        command = self.command
+        return Call(self.spec.role, command.script, command.arguments) if command and command.arguments else None
 
     @property
     def key(self) -> Host:
@@ -453,6 +470,8 @@ class Round(Struct, frozen=True, kw_only=True):
     # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
     # nothing.
     host_seat: int = 0
+    scripts: tuple[str, ...] = ()  # not stored: nodes compare theirs when the round begins
+    alike_roles: tuple[str, ...] = ()  # not stored: nodes keep their part
     ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
     pairing: Pairing = Pairing()  # not stored: nodes keep their part, and the key is a secret
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
@@ -500,6 +519,8 @@ class Ending(Struct, frozen=True, kw_only=True):
     unix_s: float = 0.0  # for people; the engine sets it. 0: unknown
     silent_s: float = 0.0  # its nodes had been silent for this long at `at`. Not stored
     ran: tuple[Command, ...] = ()  # the commands that have succeeded; empty: unknown. Not stored
+    # The name, the content and the folder of each of their scripts; empty: unknown. Not stored
+    programs: frozenset[tuple[str, str, str]] = frozenset()
 
 
 class NodeCounts(Struct, frozen=True, kw_only=True):
@@ -520,6 +541,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     suspended: int = 0  # of these, because their workers failed
     seen: int = 0  # have read the outcome
     training: int = 0  # members whose workers run
+    linked: int = 0  # members of the running round with `Work.has_link`
     promised: int = 0  # members with a StopPromise about the running round
     refused: int = 0  # of these, whose workers cannot stop by themselves
     holders: int = 0  # members with a worker that keeps the state for the next round
@@ -617,6 +639,8 @@ class Job(Struct, frozen=True, kw_only=True):
     counts: NodeCounts = NodeCounts()
     parts: Map[Part, NodeCounts] = Map()  # of each service, and of each role if the lineup has roles
     domains: Domains = Domains()
+    census: Census = Census()
+    outvoted: frozenset[Version] = frozenset()  # see rules.programs. Not stored
     distrusted: frozenset[str] = frozenset()  # health checks that most nodes fail. Not stored
     # When each condition began. None: it does not hold.
     last_arrival_at: float = 0.0  # when the last newcomer arrived

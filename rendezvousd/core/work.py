@@ -8,6 +8,7 @@ from msgspec import Struct
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
@@ -62,6 +63,9 @@ class Work(Struct, frozen=True, kw_only=True):
     snapshot_nodes: int = 0  # the only number that can load the snapshot of an earlier job; 0: any
     decisions: Decisions = Decisions()  # as an earlier daemon has sent them
     pauses: Pauses = NO_PAUSES  # unless this daemon has sent the same
+    program: Program | None = None
+    late_round: int = 0  # since which its workers are no forks; 0: they may be
+    has_link: bool = False  # it takes part in the link between the members of its round
 
     @property
     def rescues(self) -> bool:
@@ -106,6 +110,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     rescued: Map[int, Rescued] = Map()  # by the number of the round; see rules.rescued
     not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
     ended_round: int = 0  # as in Work
+    late_round: int = 0  # the same
     pauses: Pauses = NO_PAUSES  # see rules.pauses
     streak: Streak = Streak()  # see rules.verdicts
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has

@@ -31,6 +31,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
 )
 from rendezvousd.common.paths import PATHS_BYTES
+from rendezvousd.common.program import Program
 from rendezvousd.common.risk import Loss, Risk
 from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
@@ -490,6 +491,9 @@ def _common_work(it: pb.Work) -> Work:
         decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
         pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.pauses,
         ended_round=min(it.ended_round, NUMBER_MAX),
+        program=_bounded(Program, it.program) if it.HasField("program") else None,
+        late_round=min(it.late_round, NUMBER_MAX),
+        has_link=it.has_link,
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
     )
 

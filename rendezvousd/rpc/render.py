@@ -28,6 +28,7 @@ from rendezvousd.rpc.replies import (
     add_alerts,
     add_check,
     add_hosts,
+    add_unity,
     add_verdict,
     add_work,
     last_cause_pb,
@@ -176,6 +177,7 @@ class Renderer:
         if self.hosting.moves:
             message.successors.extend(self.engine.successors.of(job))
         add_work(message, job)
+        add_unity(message, job)
         add_verdict(message, job)
         memo = _take_memo(message, last, now) if job_entry.is_large else None
         add_hosts(message, job, now)

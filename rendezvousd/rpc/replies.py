@@ -11,10 +11,10 @@ from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.common.pauses import NO_PAUSES
 from rendezvousd.core import model, readiness
-from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
+from rendezvousd.core.assignment import Assigned, DesiredState, Waiting, link
 from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import alerts, awaited, notifier, peers, verdicts
+from rendezvousd.core.rules import alerts, awaited, notifier, peers, programs, verdicts
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, decisions_pb, pauses_pb
@@ -102,6 +102,8 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
         store_generation=generation,
         notice=round_.notice,
         host_seat=round_.host_seat,
+        scripts=round_.scripts,
+        alike_roles=round_.alike_roles,
         services=[
             pb.ServiceHosts(service=service, hosts=[seat.address for seat in seats])
             for service, seats in groupby(round_.services, lambda seat: seat.role)
@@ -140,6 +142,16 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.ended_round = job.work.ended_round
     if job.trainings:
         message.work.trainings.extend(job.trainings)
+
+
+def add_unity(message: pb.DesiredState, job: model.Job) -> None:
+    """Add what nodes need to run one program in one round."""
+    if job.work.late_round:
+        message.work.late_round = job.work.late_round
+    if programs.are_compared(job):
+        message.work.compares_scripts = True
+    if paths := link(job):
+        message.work.link.MergeFromString(paths)
 
 
 def add_verdict(message: pb.DesiredState, job: model.Job) -> None:

@@ -331,8 +331,8 @@ def _state(job: Job, node: Node) -> str:
     """Return the state of a node in a word or two."""
     if node.leaving is not None:
         return "leaving"
-    if node.unfit and job.ending is None:
-        return "unfit"
+    if (node.unfit or node.is_outside) and job.ending is None:
+        return "unfit" if node.unfit else "other script"
     if node.cooling_until_at is not None:
         return "cooling down"
     if job.ending is not None:

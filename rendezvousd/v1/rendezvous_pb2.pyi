@@ -1182,6 +1182,9 @@ class Work(google.protobuf.message.Message):
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
+    PROGRAM_FIELD_NUMBER: builtins.int
+    LATE_ROUND_FIELD_NUMBER: builtins.int
+    HAS_LINK_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -1214,6 +1217,10 @@ class Work(google.protobuf.message.Message):
     """the same: the only number of nodes that can load the snapshot of an earlier job; 0: any"""
     rescue_from: builtins.str
     """the value of --rescue-from with which a later job continues; from the first node of a round"""
+    late_round: builtins.int
+    """in which a fork could not apply a setting of the script, so workers are no forks; 0: none"""
+    has_link: builtins.bool
+    """while no daemon answers, it asks `JobWork.link`, or answers there as the first node"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -1266,6 +1273,10 @@ class Work(google.protobuf.message.Message):
     def service(self) -> global___ServiceState:
         """absent: the node trains"""
 
+    @property
+    def program(self) -> global___Program:
+        """absent: its script is compared with no other"""
+
     def __init__(
         self,
         *,
@@ -1297,11 +1308,59 @@ class Work(google.protobuf.message.Message):
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
         service: global___ServiceState | None = ...,
+        program: global___Program | None = ...,
+        late_round: builtins.int = ...,
+        has_link: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class Program(google.protobuf.message.Message):
+    """What a node runs, beyond its Command. All texts but `name` are digests. Empty: unknown."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    CONTENT_FIELD_NUMBER: builtins.int
+    FIRST_CONTENT_FIELD_NUMBER: builtins.int
+    FOLDER_FIELD_NUMBER: builtins.int
+    LINEAGE_FIELD_NUMBER: builtins.int
+    IS_POD_FIELD_NUMBER: builtins.int
+    IS_AGREED_FIELD_NUMBER: builtins.int
+    IS_FREE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """of the script's file, without its folder, or of the module"""
+    content: builtins.str
+    """as the node has last read it"""
+    first_content: builtins.str
+    """when the launcher started"""
+    folder: builtins.str
+    """the working directory"""
+    lineage: builtins.str
+    """RENDEZVOUSD_LINEAGE"""
+    is_pod: builtins.bool
+    is_agreed: builtins.bool
+    """its role was among the `Assigned.alike_roles` of its last round"""
+    is_free: builtins.bool
+    """same_command=0: nothing of it is compared"""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        content: builtins.str = ...,
+        first_content: builtins.str = ...,
+        folder: builtins.str = ...,
+        lineage: builtins.str = ...,
+        is_pod: builtins.bool = ...,
+        is_agreed: builtins.bool = ...,
+        is_free: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["content", b"content", "first_content", b"first_content", "folder", b"folder", "is_agreed", b"is_agreed", "is_free", b"is_free", "is_pod", b"is_pod", "lineage", b"lineage", "name", b"name"]) -> None: ...
+
+global___Program = Program
 
 @typing.final
 class Recap(google.protobuf.message.Message):
@@ -2979,6 +3038,9 @@ class JobWork(google.protobuf.message.Message):
     DECISIONS_FIELD_NUMBER: builtins.int
     LACKS_NODES_FIELD_NUMBER: builtins.int
     AWAITED_SERVICES_FIELD_NUMBER: builtins.int
+    COMPARES_SCRIPTS_FIELD_NUMBER: builtins.int
+    LATE_ROUND_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -2997,6 +3059,10 @@ class JobWork(google.protobuf.message.Message):
     """too few nodes stay for a round that could resume, so write the snapshots to storage"""
     awaited_services: builtins.str
     """For people: the services of the active round that are not ready. Start no worker that trains until it is empty."""
+    compares_scripts: builtins.bool
+    """a node waits for a seat: keep `Program.content` up to date, also while workers run"""
+    late_round: builtins.int
+    """the greatest of Work"""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -3023,6 +3089,16 @@ class JobWork(google.protobuf.message.Message):
     def hosts(self) -> global___Hosts: ...
     @property
     def decisions(self) -> global___Decisions: ...
+    @property
+    def link(self) -> global___Paths:
+        """The first node of the active round, if all of its several nodes that train have `Work.has_link`. Keep it for the
+        round, unless it is absent while `has_finished_node` is set.
+
+        A member sends one line: `key`, "?", the round's uid, its group rank, and 1 if its workers have succeeded, or 0. The
+        answer is one line: the milliseconds within which all members were without a daemon and have asked, or -1, and 1 if
+        all have succeeded, or 0. Spaces separate the words.
+        """
+
     def __init__(
         self,
         *,
@@ -3043,9 +3119,12 @@ class JobWork(google.protobuf.message.Message):
         decisions: global___Decisions | None = ...,
         lacks_nodes: builtins.bool = ...,
         awaited_services: builtins.str = ...,
+        compares_scripts: builtins.bool = ...,
+        late_round: builtins.int = ...,
+        link: global___Paths | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -3390,6 +3469,8 @@ class Assigned(google.protobuf.message.Message):
     HOST_SEAT_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
     SERVICES_FIELD_NUMBER: builtins.int
+    SCRIPTS_FIELD_NUMBER: builtins.int
+    ALIKE_ROLES_FIELD_NUMBER: builtins.int
     round: builtins.int
     round_uid: builtins.str
     group_rank: builtins.int
@@ -3428,6 +3509,16 @@ class Assigned(google.protobuf.message.Message):
     """
     @property
     def services(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ServiceHosts]: ...
+    @property
+    def scripts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The `Program.content` of the members. A node whose script has none of these when it is about to start its workers
+        stops its round instead. Empty: any script. A node need not return this field or the next one.
+        """
+
+    @property
+    def alike_roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """whose members, which are or were at least two, all have the same Command"""
+
     def __init__(
         self,
         *,
@@ -3450,8 +3541,10 @@ class Assigned(google.protobuf.message.Message):
         host_seat: builtins.int = ...,
         service: builtins.str = ...,
         services: collections.abc.Iterable[global___ServiceHosts] | None = ...,
+        scripts: collections.abc.Iterable[builtins.str] | None = ...,
+        alike_roles: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alike_roles", b"alike_roles", "first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "scripts", b"scripts", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
 
 global___Assigned = Assigned
 

@@ -15,11 +15,12 @@ join the next one.
 - Roles: If the roles of the first round run different commands, each round has all of them. The largest rounds have
   the same role at each rank.
 - Shape: The number of nodes of a round is a multiple of the job's. Each segment is whole, and has one domain.
+- One script: No round is sealed with two contents of one role's script.
 - Health: No round is sealed with a node that reports a failed check, unless most nodes fail it.
 - Namespaces: A worker never reads keys of another round, and each round has a fresh bootstrap store.
 - One outcome: All nodes of a job print the same outcome and the same root cause.
 - Outcome: A job does not succeed while a member failed, nor fail without a cause.
-- Options: A node is refused only if its options differ from the job's.
+- Options: A node is refused only if its options differ from the job's, or its command from that of all members.
 - Liveness: A job whose nodes, daemon and store work again, and that has a restart left, runs again.
 - One round acts: Workers of two rounds never act at the same time on nodes that the daemon can reach.
 - Daemon loss: With `--on-daemon-loss=stop`, workers never act in two rounds at the same time, on any node.
@@ -35,6 +36,10 @@ join the next one.
   daemon does not alter this.
 - Silence: Cuts of the management link, pauses and freezes of up to 40 s stop no worker, and start none. Only a job with
   `--rescue` or `--recovery=inprocess` may break its round for them, after its steps have stalled for about a lease.
+- Pause: After a cut of any set of nodes, the workers of a round of several nodes do not act beside those of the next
+  one, if the daemon has waited for 60 s and has kept a member. A daemon that is away pauses none. Paused workers never
+  get a signal that lets them save.
+- Known success: A launcher exits with 0 only if all workers of a round have succeeded.
 - Stop: No process acts in a stopped round for longer than its rescue and its grace.
 """
 
@@ -155,6 +160,7 @@ class InvariantChecker(ReportRecords):
                 or (event.report.needs != before.lineup.needs and not event.report.spec.is_service)
                 or event.report.leaving
                 or any(it.rescue_wire != event.report.rescue_wire for it in before.nodes.values())
+                or any(it.counted.agreed and it.command != event.report.command for it in after.nodes.values())
                 or "the limit" in after.gone[event.uid].reason
             )
             self.barred.add(event.uid)
@@ -291,6 +297,10 @@ class InvariantChecker(ReportRecords):
             assert seat.offer_id not in self.stores, "a store serves one round"
             self.stores.add(seat.offer_id)
             assert not self._is_unfit(seat.uid), "Health: no unfit node has a seat"
+        words = [self.words[seat.uid] for seat in round_.seats if seat.uid in self.words]
+        programs = [(it.spec.role, it.work.program) for it in words if it.work and it.work.program]
+        versions = {(role, it.name, it.content) for role, it in programs if it.content and not it.is_free}
+        assert len(versions) == len({it[:2] for it in versions}), "One script"
         _has_shape(after.spec, round_, self.words)
         assert after.spec.min_nodes <= len(round_.seats) <= (after.spec.target_nodes or after.spec.max_nodes)
         for uid, word in self.words.items():
@@ -348,6 +358,7 @@ class InvariantChecker(ReportRecords):
         retries = before.vitals.retry, after.vitals.retry  # the last report may have named the origin
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
+            excused = excused or (uid in after.nodes and after.nodes[uid].counted.version in after.outvoted)
             if excused or uid in self.cut_off or self._is_unfit(uid) or _gets_ready(self.words[uid]):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
@@ -531,7 +542,8 @@ class InvariantChecker(ReportRecords):
         seats = [p for p in places.values() if isinstance(p, Assigned)]
         if job.ending is not None:
             assert active_round_uid(job) == ""
-            own = [it for it in job.nodes.values() if it.worker_group or was_run(it.command, job.ending.ran)]
+            ran = [it for it in job.nodes.values() if not it.program and was_run(it.command, job.ending.ran)]
+            own = [it for it in job.nodes.values() if it.worker_group] + ran
             sent = [places[it.uid] for it in own if it.leaving is None]
             assert all(p is job.ending for p in sent), "all print the same outcome"
             return
@@ -554,7 +566,7 @@ def _others(before: Job, after: Job, out: set[NodeUid], now: float) -> int:
         if node.cooling_until_at is not None and node.cooling_until_at > now
     }
     others = [after.nodes[uid] for uid in set(after.nodes) - out - cooling]
-    usable = [it for it in others if it.leaving is None and not it.overdue and not it.unfit]
+    usable = [it for it in others if it.leaving is None and not (it.overdue or it.unfit or it.is_outside)]
     parts = Counter(it.spec.part for it in usable)
     if any(parts[part] < count for part, count in after.lineup.minimums.items()):
         return 0
@@ -624,10 +636,11 @@ def _count(job: Job) -> NodeCounts:
 
     def seated(n: Node) -> bool:
         kept = round_ is not None and n.uid in round_.index and n.uid not in round_.given_up
-        return kept and n.leaving is None and not n.overdue and not n.unfit
+        return kept and n.leaving is None and not (n.overdue or n.unfit or n.is_outside)
 
     ready = [n for n in nodes if n.offer_state is OfferState.READY]
-    usable = [n for n in nodes if n.leaving is None and not n.overdue and n.cooling_until_at is None and not n.unfit]
+    usable = [n for n in nodes if n.leaving is None and n.cooling_until_at is None]
+    usable = [n for n in usable if not (n.overdue or n.unfit or n.is_outside)]
     out = [n for n in everyone if n.leaving is None and n.cooling_until_at is not None]
     busy = [n for n in everyone if n.offer_state is OfferState.BUSY and not n.overdue]
     rescues = Counter(n.work.rescue.state for n in busy if n.work is not None)
@@ -647,6 +660,7 @@ def _count(job: Job) -> NodeCounts:
         suspended=sum(n.sits_out is not SitOut.UNREACHABLE for n in out),
         seen=sum(n.outcome_seen for n in everyone),
         training=sum(_runs(n) for n in nodes if n.offer_state is OfferState.RUNNING),
+        linked=sum(bool(n.work and n.work.has_link) for n in nodes if n.offer_state is OfferState.RUNNING),
         promised=sum(seated(n) and bool(n.promise.call or n.promise.refusal) for n in nodes),
         refused=sum(seated(n) and bool(n.promise.refusal) for n in nodes),
         unfit=sum(bool(n.unfit) for n in everyone),

@@ -30,6 +30,7 @@ Messages from the launcher have a field `do`:
                                workers that go on, with everything that they have started
     skip_grace {}              end the grace of the current stop
     signal {id, signal}        signal one worker that runs its program, and none of its children
+    pause {is_on}              halt the workers and everything that they have started, or let them go on
     end {id}                   kill one helper, which has nothing to save
 
 Messages to the launcher have a field `is`: ready; started {id, pid}; failed {id, text}: it was never started; ended
@@ -66,6 +67,7 @@ LEFTOVER_S = 2.0
 # Report leftovers once if they are alive this long after all workers.
 NAME_AFTER_S = 1.0
 NAMES_MAX = 5
+PASSES_MAX = 5  # over all processes; workers that go on may fork for ever
 # A fork takes milliseconds. If a requested fork is missing this long after the grace, the zygote is stuck.
 STUCK_S = 2.0
 # The spawner has its own session, so it receives these only if they are sent to all processes of the node. For ECHO_S
@@ -192,6 +194,8 @@ class Spawner:
                     self._stop.kill_at = 0.0
             case "signal":
                 self._signal(body["id"], body["signal"])
+            case "pause":
+                self._signal_all(signal.SIGSTOP if body["is_on"] else signal.SIGCONT)
             case "end":
                 self._end(body["id"])
             case "zygote":
@@ -252,7 +256,21 @@ class Spawner:
             self._stop.had_workers = True
             # Before its exec a process would lose the signal, and it has nothing to save.
             process.signal_once(number if process.exec_fd < 0 else signal.SIGKILL)
-            signal_group(process, signal.SIGCONT)  # a stopped process cannot handle the signal
+            # A stopped process cannot handle the signal.
+            signal_group(process, signal.SIGKILL if number == signal.SIGKILL else signal.SIGCONT)
+
+    def _signal_all(self, number: int) -> None:
+        """Signal all that a stop would end, and then those that were forked meanwhile."""
+        done: set[int] = set()
+        for process in self._workers():
+            signal_group(process, number)
+        for _ in range(PASSES_MAX):
+            found = set(proc_tree.descendants(os.getpid(), without=self._not_stopped())) - done
+            if not found:
+                return
+            for pid in found:
+                send(os.kill, pid, number)
+            done |= found
 
     def _signal(self, ident: int, number: int) -> None:
         for process in self._workers():

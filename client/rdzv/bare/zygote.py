@@ -168,8 +168,8 @@ class Imports:
                 self.importer.hidden.rehearse()
                 continue
             request = Request(body, fds)
-            if request.worker and (self.notes.is_late or self.importer.stamps.have_changed()):
-                request.reply(b"" if self.notes.is_late else CHANGED)
+            if request.worker and self.importer.stamps.have_changed():
+                request.reply(CHANGED)
                 request.close()
             else:
                 requests.append(request)

@@ -1,4 +1,4 @@
-"""Exchange a large message with another launcher. See Paths in rendezvous.proto."""
+"""Exchange a large message with another launcher, or ask it. See Paths and `JobWork.link` in rendezvous.proto."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ SERVE_S = 15.0
 CLIENTS_MAX = 128  # more than check one node after a failure
 LINE_BYTES = 256
 _BYTE = b"\n"
+_QUESTION = "?"
 
 
 async def exchange(path: Path, key: str, own_key: str, libraries: Sequence[str], step_s: float = STEP_S) -> Result:
@@ -49,12 +50,30 @@ async def exchange(path: Path, key: str, own_key: str, libraries: Sequence[str],
             writer.transport.abort()
 
 
+async def ask(path: Path, key: str, words: Sequence[str]) -> list[str]:
+    """Return the words of the answer of the launcher that has this path and this key. Empty: there is none."""
+    with contextlib.suppress(OSError, ValueError):
+        async with aio.timeout(STEP_S):
+            reader, writer = await asyncio.open_connection(path.address, path.port, flags=socket.AI_NUMERICHOST)
+            with contextlib.closing(writer):
+                writer.write(" ".join((key, _QUESTION, *words)).encode() + _BYTE)
+                line = await reader.readline()
+                return line.decode().split() if line.endswith(_BYTE) else []
+    return []
+
+
 class Responder:
     """Answers the checks of other nodes. `on_checked` gets the key of such a node, the libraries for which it has
-    checked, and the address at which it has succeeded."""
+    checked, and the address at which it has succeeded. `answer` gets the words of a question, and may raise
+    ValueError."""
 
-    def __init__(self, key: str, on_checked: Callable[[str, Sequence[str], str], None]) -> None:
-        self._key, self._on_checked = key.encode(), on_checked
+    def __init__(
+        self,
+        key: str,
+        on_checked: Callable[[str, Sequence[str], str], None],
+        answer: Callable[[Sequence[str]], Sequence[str]],
+    ) -> None:
+        self._key, self._on_checked, self._answer = key.encode(), on_checked, answer
         self._listeners: dict[str, socket.socket] = {}
         self._accepting: list[asyncio.Task[None]] = []
         self._clients: set[asyncio.Task[None]] = set()
@@ -97,6 +116,9 @@ class Responder:
             async with aio.timeout(SERVE_S):
                 key, other, *libraries = (await reader.readline())[:LINE_BYTES].split()
                 if not hmac.compare_digest(key, self._key):
+                    return
+                if other == _QUESTION.encode():
+                    writer.write(" ".join(self._answer([it.decode() for it in libraries])).encode() + _BYTE)
                     return
                 writer.write(_BYTE)
                 await reader.readexactly(len(MESSAGE))

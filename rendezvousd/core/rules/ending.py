@@ -9,7 +9,7 @@ from rendezvousd.core import shape
 from rendezvousd.core.command import summary
 from rendezvousd.core.lease_math import worker_bound_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, NodeUid, Round
-from rendezvousd.core.rules import health
+from rendezvousd.core.rules import health, programs
 from rendezvousd.core.rules.root_cause import conclude, end_failed, has_succeeded
 from rendezvousd.core.rules.worker_lease import longest_lease_s, stops
 
@@ -48,7 +48,8 @@ def _reports_success(job: Job, round_: Round, uid: NodeUid) -> bool:
 
 def _succeeded(job: Job, round_: Round, now: float) -> Job:
     ran = summary(job.nodes[seat.uid].command for seat in round_.seats if seat.uid in job.nodes)
-    return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0, ran=ran), now)
+    ending = Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0, ran=ran, programs=programs.succeeded(job, round_))
+    return conclude(job, ending, now)
 
 
 def backdate(before: Job, job: Job, silent_s: float | None) -> Job:
@@ -105,7 +106,7 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     due_at = too_few_due_at(job)
     if due_at is not None and now >= due_at:
         text = f"{shape.usable(job)} of {spec.min_nodes} nodes for {spec.timing.join_s:g} s (join timeout)"
-        text += shape.missing(job) + health.explain(job)
+        text += shape.missing(job) + health.explain(job) + programs.explain(job)
         if job.round is not None and job.round.cause is not None:
             text += f"; the last round broke because {job.round.cause.text}"
         return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=text), now)

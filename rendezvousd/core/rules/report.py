@@ -296,6 +296,8 @@ def _ended_alone(job: Job, node: Node, now: float) -> Job:
         why = "reported that the round is over"
     elif node.worker_group.phase is WorkerGroupPhase.LEASE_EXPIRED:
         why = "stopped its workers because it reached no daemon"
+    elif (version := node.counted.version) and job.running.scripts and version.content not in job.running.scripts:
+        why = f"has another {version.name} than when the round began"
     else:
         why = "stopped its workers"
     cause = Cause(kind=CauseKind.NETWORK, at=now, text=f"node {node.name} {why}", uid=node.uid, name=node.name)

@@ -16,7 +16,7 @@ from rendezvousd.core.differences import continuation, differences, repetition
 from rendezvousd.core.model import Job, Node, OfferState, Round, Seat
 from rendezvousd.core.ranks import assign_ranks, choose, in_places, order, seat_index, unmet_wishes
 from rendezvousd.core.ring import ring_of
-from rendezvousd.core.rules import awaited, descriptions, health, partners
+from rendezvousd.core.rules import awaited, descriptions, health, partners, programs
 
 
 def ready(job: Job) -> int:
@@ -144,6 +144,8 @@ def _seal(job: Job, now: float) -> Job:
         admitted=last is not None and any(n.uid not in last.index for n in newcomers),
         notice="\n".join(filter(None, notices)),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered + serving) if node.hosts_daemon), 0),
+        scripts=programs.scripts(ordered),
+        alike_roles=programs.alike_roles(ordered),
         ring=ring_of([(node.uid, node.paths) for node in ordered]),
         pairing=partners.pair(job, ordered, number),
     )

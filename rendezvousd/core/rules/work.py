@@ -28,9 +28,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = rescued.note(job, group.round, work.rescued) if group.round_uid == job.round.uid else job
     if work is None or work == before:
         return job
-    if job.work.ended_round < work.ended_round <= job.watermark.round:
-        job = replace(job, work=replace(job.work, ended_round=work.ended_round))
-    job = awaited.note(job, node, work)
+    job = awaited.note(_note_rounds(job, work), node, work)
     job = verdicts.adopt(job, work.memo, now)
     job = trainings.note(note_reached(job, work.reached), work)
     if job.work.change is not None and node.member and not node.spec.is_service:
@@ -50,6 +48,14 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     is_known = job.work.went_back_round == group.round
     steps = job.work.went_back_steps if is_known else work.went_back
     return job if steps is None or (is_known and not has_new_reason) else _went_back(job, group.round, *steps)
+
+
+def _note_rounds(job: Job, work: Work) -> Job:
+    if job.work.ended_round < work.ended_round <= job.watermark.round:
+        job = replace(job, work=replace(job.work, ended_round=work.ended_round))
+    if job.work.late_round < work.late_round <= job.watermark.round:
+        job = replace(job, work=replace(job.work, late_round=work.late_round))
+    return job
 
 
 def _with_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:

@@ -59,7 +59,7 @@ def test_workers_that_wait_for_a_slow_reader_do_not_hang(jobs: JobHarness, worke
     options = (f"--nproc-per-node={workers}", "--hang-timeout=2", "--warn-after=5")
     launcher = start(jobs, *options, str(script), stdout=theirs)
     os.close(theirs)
-    launcher.prints("the workers have waited .* s for the program that reads their output")
+    launcher.prints("the workers have waited .* s for the reader of their output")
     assert read_all(ours).count(b"x") == workers * 300 * 100_000
     assert launcher.ends() == 0
     assert launcher.summary() == ["job succeeded"]
@@ -84,7 +84,7 @@ def test_a_full_disk_stops_no_worker_and_is_no_success(jobs: JobHarness, workers
     with open("/dev/full", "wb") as full:
         launcher = start(jobs, *options, SPEAKER, "torrent", "9000", stdout=full.fileno())
     assert launcher.ends() == 92
-    lacks = "the workers have succeeded, but stdout lacks some of their output: No space left on device"
+    lacks = "the workers have succeeded; stdout lacks some of their output: No space left on device"
     assert launcher.lines()[-1] == lacks
     assert outcome.read_text() == "0\n"
 

@@ -15,6 +15,7 @@ from tests.sim.world.agreed_stops import AgreedStops
 from tests.sim.world.grpc_calls import SimStream
 from tests.sim.world.instances import Instances
 from tests.sim.world.machines import Process, World
+from tests.sim.world.one_round import OneRound
 from tests.sim.world.one_writer import OneWriter
 from tests.sim.world.round_record import Facts, ObservedRound, Word
 from tests.sim.world.seats import FOLD_S, Seats
@@ -53,6 +54,7 @@ class HistoryChecker:
         self.shapes = Shapes(self)
         self.survival = Survival(self)
         self.rescues = OneWriter(self)
+        self.one_round = OneRound(self)
         self.books: dict[str, ObservedRound] = {}
         self.durable: set[str] = set()
         self.words: dict[str, dict[str, Word]] = {}  # by daemon process and node
@@ -456,6 +458,7 @@ class HistoryChecker:
                 self.world.fail("One round acts", f"{worker} starts while {other} acts")
             elif self.job.plan.wide.stop:
                 self.world.fail("Daemon loss", f"{worker} starts while {other} acts")
+        self.one_round.acts(worker)
         record = self.books.get(worker.round_uid)
         if record is None or record.sent is None:
             self.world.fail("One roster", f"{worker} starts, of a round that was never assigned")
@@ -515,6 +518,7 @@ class HistoryChecker:
         line = text.partition("] ")[2]
         self.world.log(f"{node.uid} exits with {code}: {line}")
         self.stops.exited(node, code, line)
+        self.one_round.exited(node, code)
         if not line.startswith("job "):
             return
         outcome = code, line.partition("; warning:")[0]  # a node repeats only the warnings of its own rounds

@@ -15,7 +15,7 @@ import grpc
 
 from rdzv.rescue.node import job_trainings
 from rdzv.rescue.node.mover_process import MoverProcess
-from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, rescuers, shapes, workers
+from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, one_round, pages, rescuers, shapes, workers
 from tests.sim.world.daemons import PORT, SimDaemon
 from tests.sim.world.etcd import Etcd
 from tests.sim.world.faults import inject
@@ -209,7 +209,7 @@ def story(report: Report, lines: int = 60) -> str:
 def _patched(plan: Plan, directory: str) -> Iterator[None]:
     """Replace the functions with which our code uses the machine. Launchers write their index to `directory`."""
     made = [*nodes.patches(), *daemons.patches(plan.wide), *hosting.patches(), *pages.patches()]
-    made += [*shapes.patches(plan), *rescuers.patches()]
+    made += [*shapes.patches(plan), *rescuers.patches(), *one_round.patches()]
     made += [*hangs.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
     made.append((MoverProcess, "start", lambda *_: None))  # a mover is a real process
     made.append((job_trainings, "working_directory", lambda: directory))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.world.machines import Process
 from tests.sim.world.nodes import NodeMachine
+from tests.sim.world.one_round import part
 from tests.sim.world.plan import Fault
 
 if TYPE_CHECKING:
@@ -370,4 +371,5 @@ FAULTS: dict[str, Callable[[Cluster, Fault], None]] = {
     "starve": _starve,
     "suspend": _suspend,
     "freeze": _freeze,
+    "part": part,
 }

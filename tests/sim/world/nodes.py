@@ -86,6 +86,7 @@ class NodeMachine:
         self.sockets: dict[int, WorkerSocket] = {}  # that no worker has yet, by descriptor
         self.descriptors = itertools.count(3)
         self.supervisor: Supervisor | None = None
+        self.responder: Any = None  # of the last launcher
         self.pages: SimPages | None = None  # of the workers of the last launcher
         self.chance = world.random(f"node {name}")
         self.clock = clock
@@ -326,7 +327,6 @@ def patches() -> list[tuple[Any, str, Any]]:
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
         (survey, "run_blocking", run_blocking),
-        (survey, "find_paths", lambda *_, **__: survey.Found()),
         (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"}, code=dict)),
         (sampler, "run_blocking", run_blocking),
         (sampler, "look_at", lambda _: []),

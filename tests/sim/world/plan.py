@@ -71,6 +71,7 @@ class Wide:
     load_s: float | None = None  # until a service passes its check; None: it has none
     is_stuck_at_first: bool = False  # no service of the first round ever does
     is_calm: bool = False  # see calm.py
+    is_parted: bool = False  # see one_round.py
     join_s: float = 60.0
     lease_s: float = 0.0  # that the user has set; 0: none
     reports_steps: bool = True
@@ -119,7 +120,9 @@ class Plan:
     @property
     def harsh(self) -> bool:
         """Return whether a node may be too late with its offer."""
-        return any(fault.what in ("slow", "slow-reader", "pause", "unreachable", *CALM) for fault in self.faults)
+        return any(
+            fault.what in ("slow", "slow-reader", "pause", "unreachable", "part", *CALM) for fault in self.faults
+        )
 
     # Both jobs share the daemons and etcd, so a fault of these affects both.
 

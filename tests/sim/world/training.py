@@ -55,6 +55,7 @@ class Worker:
     alive: bool = True
     waits: bool = False  # for the next round, and does nothing
     told_to_stop: bool = False
+    paused_at: float | None = None  # by its launcher
     dismissed: bool = False  # there is no next round for it
     exit_code: int = 0
     signal: int = 0
@@ -83,6 +84,10 @@ class Worker:
     @property
     def is_service(self) -> bool:
         return "RENDEZVOUSD_SERVICE" in self.env
+
+    @property
+    def is_paused(self) -> bool:
+        return self.alive and self.paused_at is not None
 
     @property
     def acts(self) -> bool:
@@ -210,6 +215,9 @@ class Training:
         if self.world.now < self._stalled_until:
             self.world.at(self._stalled_until, self._complete, group, trains)
             return
+        if any(worker.is_paused for worker in group.ranks.values()):
+            self.world.after(1.0, self._complete, group, trains)
+            return
         self._keep(group)
         for worker in list(group.ranks.values()):
             self._finish(worker, self._chance.uniform(0.0, 0.2))
@@ -247,7 +255,9 @@ class Training:
         group = self._groups.get(round_uid)
         if group is None:
             return None
-        return group.stepped_at if group.since is None else self._last_step_at()
+        if group.since is None:
+            return group.stepped_at
+        return min([self._last_step_at(), *(it.paused_at for it in group.ranks.values() if it.is_paused)])
 
     def _last_step_at(self) -> float:
         return self._stalled_at if self.world.now < self._stalled_until else self.world.now
@@ -271,7 +281,7 @@ class Training:
                 return
         for worker in living:
             is_held = worker.rescuer is not None and worker.rescuer.is_asked
-            if worker not in group.in_step and not is_held and self._chance.random() < PROMPT:
+            if worker not in group.in_step and not is_held and not worker.is_paused and self._chance.random() < PROMPT:
                 self._ask(group, worker)
         self.world.after(STEP_S, self._step, group, trains)
 
@@ -331,7 +341,9 @@ class Training:
         self.world.after(WORD_S if worker.loop is not None else 0.0, self._give_up, worker, how)
 
     def _give_up(self, worker: Worker, how: dict[str, bool]) -> None:
-        if worker.acts and (worker.rescuer is None or not worker.rescuer.survives()):
+        if worker.is_paused:
+            self.world.after(1.0, self._give_up, worker, how)
+        elif worker.acts and (worker.rescuer is None or not worker.rescuer.survives()):
             self.end(worker, exit_code=1, **how)
 
     def fail(self, worker: Worker, exit_code: int, number: int) -> None:
@@ -366,6 +378,8 @@ class Training:
         self.on_stop(worker)
         worker.told_to_stop = True
         stubborn = self._chance.random() < self._stubborn
+        if worker.is_paused and number != signal.SIGKILL:
+            self.world.fail("Pause", f"{worker} is paused, and gets a chance to save")
         if not stubborn:
             after_s = min(grace_s, self._chance.uniform(0.0, 0.3))
             self.world.after(after_s, lambda: self.end(worker, number=number))

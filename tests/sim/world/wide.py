@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from tests.sim.world import plan as plans
 from tests.sim.world.calm import calm
+from tests.sim.world.one_round import parted
 from tests.sim.world.plan import QUIET_AT_S, Fault, Mode, Plan, Wide
 from tests.sim.world.services import served
 from tests.sim.world.shapes import shaped
@@ -27,12 +28,15 @@ RESCUED_FROM, RESCUED = 2 * 10**6, 7  # one seed in so many is a job with --resc
 LATE_FROM = 3 * 10**6  # a million jobs have --late-seats unless they have --rescue, and some of the later ones
 CALM_FROM, CALM = 4 * 10**6, 11  # one seed in so many has only events that torchrun sits out
 SERVED_FROM, SERVED = 5 * 10**6, 23  # one seed in so many is a job with a service
+PARTED_FROM, PARTED = 6 * 10**6, 13  # one seed in so many has a long cut
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
 def plan(seed: int, mode: Mode | None = None) -> Plan:
     """Return the plan of a seed. Without a mode, the seed also chooses the mode."""
     narrow = plans.plan(seed, mode)
+    if seed >= PARTED_FROM and (seed - PARTED_FROM) % PARTED == 0:
+        return parted(narrow, random.Random(f"parted {seed}"))
     if seed >= CALM_FROM and (seed - CALM_FROM) % CALM == 0:
         return calm(narrow, random.Random(f"calm {seed}"))
     chance = random.Random(f"plan2 {seed}")

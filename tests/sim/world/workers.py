@@ -117,6 +117,13 @@ class Supervisor:
     def reopen(self, _directory: str) -> None:
         pass
 
+    def pause(self, *, is_on: bool) -> None:
+        node = self._node
+        node.world.log(f"the workers of {node.uid} {'are paused' if is_on else 'go on'}")
+        for worker in node.acting():
+            worker.paused_at = node.world.now if is_on else None
+            (node.checker.one_round.paused if is_on else node.checker.one_round.acts)(worker)
+
     def withdraw(self) -> None:
         self._withdrawn = True
 

@@ -2,14 +2,15 @@
 
 Modules read variables during their import (preload/environment.py), and libraries when they are loaded. If the script
 has changed such a variable since, its effect is applied here. If this is not possible, workers must start as new
-processes. The zygote knows this from the script's source (`too_late`). If it does not, a line is printed, and it holds
-from the next round on.
+processes. The zygote knows this from the script's source (`too_late`). If it does not, the worker ends, and
+its round begins again.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
+import signal
 import sys
 import types
 
@@ -65,14 +66,6 @@ class Notes:
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, self._SIZE)
 
-    @property
-    def is_late(self) -> bool:
-        """Return whether a script has made a setting too late. Workers are not forked after that."""
-        return self._memory[0] != 0
-
-    def set_late(self) -> None:
-        self._memory[0] = 1
-
     def add(self, names: Iterable[str]) -> None:
         """Record that a script sets these variables."""
         for name in names:
@@ -88,7 +81,7 @@ class Notes:
         return variable in self if is_final(module, sys.modules[module]) else None
 
     def _place(self, name: str) -> int:
-        return 1 + hash(name) % (self._SIZE - 1)  # all these processes have the same hash seed
+        return hash(name) % self._SIZE  # all these processes have the same hash seed
 
 
 class Late:
@@ -101,6 +94,7 @@ class Late:
         self._log = log
         self._given = dict(raw_environment())
         self._cpus = os.sched_getaffinity(0)
+        self._pid = os.getpid()
 
     def returned(self, modules: Mapping[str, ModuleType], with_variables: Sequence[str]) -> None:
         """Apply the script's settings to these modules, which it gets now."""
@@ -132,7 +126,7 @@ class Late:
         effects.difference_update(_THREADS)
         if effects:
             names = ", ".join(sorted(effects))
-            self._warn(f"the script sets {names} too late", f"set {names} in the environment of rdzvrun")
+            self._give_up(f"the script sets {names} too late", f"set {names} in the environment of rdzvrun")
 
     def outdated(self, reasons: Mapping[str, str], *, is_fatal: bool) -> None:
         """Report learned modules that do not fit. If they cannot be imported again, another worker must do it."""
@@ -144,19 +138,19 @@ class Late:
             os._exit(1)
 
     def other_copy(self, package: str) -> None:
-        self._warn(f"the script has its own {package}", "start rdzvrun with its folder in PYTHONPATH")
+        self._give_up(f"the script has its own {package}", "start rdzvrun with its folder in PYTHONPATH")
 
-    def _warn(self, text: str, remedy: str) -> None:
-        """Print the warning, once for all workers of the node."""
-        self._notes.set_late()
-        if text in self._notes:
-            return
-        self._notes.add([text])
-        sys.stderr.write(
-            f"rdzvrun: {text}, because modules are imported in advance.\n"
-            "It works from the next round on, in which workers start more slowly.\n"
-            f"To avoid this, {remedy}.\n"
-        )
+    def _give_up(self, text: str, remedy: str) -> None:
+        """End the worker, because it would compute other numbers than a new process. One worker of a node says so."""
+        if self._log is not None:
+            self._log.is_late()
+        if text not in self._notes:
+            self._notes.add([text])
+            line = f"rdzvrun: {text}, because modules are imported in advance; to avoid this, {remedy}\n"
+            os.write(2, line.encode(errors="replace"))
+        if os.getpid() != self._pid:  # a child of the worker, whose end the script may not notice
+            os.kill(self._pid, signal.SIGKILL)
+        os._exit(1)
 
     def _apply_threads(self, modules: Mapping[str, ModuleType]) -> None:
         """Set the numbers of threads from the environment and the CPUs that this process may use now."""

@@ -76,8 +76,8 @@ class WorkerImports:
             self._ended = [*self._ended[-READS:], worker]  # a restart must not wait for the lesson
         worker.log.close()
         ran_s = time.monotonic() - it.began_at - sum(it.seconds.values()) if it.began_at else 0.0
-        is_misfit = "" in it.outdated
-        return {"generation": worker.generation, "ran_s": max(0.0, ran_s), "is_misfit": is_misfit, "error": it.error}
+        how = {"is_misfit": "" in it.outdated, "is_late": it.is_late, "error": it.error}
+        return {"generation": worker.generation, "ran_s": max(0.0, ran_s), **how}
 
     def read(self, now: float, generation: int) -> bool:
         """Read the logs. Return whether the zygote of this generation has modules that do not fit the script."""

@@ -32,6 +32,37 @@ class DaemonAway(Struct, frozen=True, kw_only=True):
     later_round: int = 0  # the arbiter shows that this round was sealed without this node; 0: it shows none
 
 
+class ScriptRead(Struct, frozen=True):
+    content: str  # a digest; empty: it cannot be read
+
+
+class WorkersLooked(Struct, frozen=True, kw_only=True):
+    """The reply to LookAtWorkers."""
+
+    round_uid: str
+    steps: int  # changes with each finished step
+    is_saving: bool
+
+
+class MemberAsked(Struct, frozen=True, kw_only=True):
+    """Another member has no daemon, and has reached this first node of its round."""
+
+    round_uid: str
+    group_rank: int
+    has_succeeded: bool
+
+
+class FirstNodeAnswered(Struct, frozen=True, kw_only=True):
+    """The reply to AskFirstNode, if there is one."""
+
+    round_uid: str
+    all_asked_at: float | None  # all members have asked since then; None: some have not
+    all_succeeded: bool
+
+
+SignFact: TypeAlias = WorkersLooked | MemberAsked | FirstNodeAnswered
+
+
 class DaemonRefused(Struct, frozen=True, kw_only=True):
     """A daemon refused this node. Trying again does not help."""
 
@@ -109,6 +140,10 @@ class WorkerEnded(Struct, frozen=True, kw_only=True):
     stopped: bool = False  # it ended because should_stop() returned True
     step: int | None = None  # the last one that all workers of the node have finished; None: none was reported
     life: ForkedLife | None = None
+
+    @property
+    def is_late(self) -> bool:
+        return self.life is not None and self.life.is_late
 
 
 class WorkersGone(Struct, frozen=True, kw_only=True):
@@ -441,6 +476,8 @@ Fact: TypeAlias = (
     | Alerted
     | PausesLearnt
     | Surveyed
+    | ScriptRead
+    | SignFact
     | HardwareRead
     | CommandChecked
     | Unreaped

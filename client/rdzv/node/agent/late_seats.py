@@ -73,8 +73,8 @@ def apply(agent: Agent, fact: RoundFact) -> Step:
         return turn_off(agent, "ends")
     elif fact.kind == NO_RETRY:  # in a round, this code ends the job
         return turn_off(agent, f"exits with code {fact.exit_code}")
-    elif agent.config.has_worker_lease and agent.away is not None:
-        return _stop(agent)  # the watchdog has ended all processes
+    elif fact.is_late or (agent.config.has_worker_lease and agent.away is not None):
+        return _stop(agent)  # the next worker is no fork, or the watchdog has ended all processes
     else:
         text, code = messages.set_up_ended(fact), 128 + fact.signal if fact.signal else fact.exit_code
     failed = LateSeat(failure=text, exit_code=code, restarts_used=agent.watermark.restarts_used)

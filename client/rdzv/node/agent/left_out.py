@@ -19,4 +19,5 @@ def note(agent: Agent, later_round: int) -> tuple[Agent, list[Order]]:
     if desired_state is None or group is None or not agent.is_current or later_round <= group.assignment.round:
         return agent, []
     text = f"round {later_round} runs without this node, which cannot reach the daemon: stopping its workers"
+    agent = replace(agent, signs=replace(agent.signs, later_round=later_round))
     return replace(agent, desired_state=replace(desired_state, active_round_uid="")), [LogLine(Topic.WARN, text)]

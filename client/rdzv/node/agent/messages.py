@@ -273,18 +273,60 @@ def spare_given_up(timeout_s: float, explain: str) -> str:
     return f"no seat became free within {timeout_s:g} s (spare_timeout): {explain}"
 
 
-def away_after_success(error: str, wait_s: float) -> str:
-    return f"no daemon; all workers of this node succeeded, it exits within {wait_s:.0f} s: {error}"
+def away_after_success(error: str) -> str:
+    return f"no daemon; this node's workers succeeded; it waits for the job's outcome: {error}"
 
 
-def succeeded_without_daemon(wait_s: float) -> str:
+def succeeded_without_daemon(wait_s: float, trouble: str) -> str:
+    """`trouble`: why the daemon stores nothing; empty: it is away."""
     if not wait_s:
         return "job succeeded: all workers of the last node, after the daemon had left with its host"
-    return f"all workers of this node succeeded; no daemon for {wait_s:.0f} s"
+    return f"job succeeded: the workers of all nodes; {_without_daemon(wait_s, trouble)}"
 
 
-def succeeded_unstored(wait_s: float, trouble: str) -> str:
-    return f"all workers of this node succeeded; the daemon has stored nothing for {wait_s:.0f} s: {trouble}"
+def succeeded_alone(wait_s: float, trouble: str) -> str:
+    return f"this node's workers succeeded (--exit-barrier-timeout); {_without_daemon(wait_s, trouble)}"
+
+
+def outcome_unknown(wait_s: float, trouble: str) -> str:
+    return f"this node's workers succeeded; it is unknown whether the others have; {_without_daemon(wait_s, trouble)}"
+
+
+def _without_daemon(wait_s: float, trouble: str) -> str:
+    if trouble:
+        return f"the daemon has stored nothing for {wait_s:.0f} s: {trouble}"
+    return f"no daemon for {wait_s:.0f} s"
+
+
+def paused(seat: Assignment, after_s: float) -> str:
+    return (
+        f"the workers are paused: no sign for {after_s:g} s that round {seat.round} still runs; "
+        "other workers may take their place"
+    )
+
+
+def goes_on_after_pause(paused_s: float) -> str:
+    return f"the round still runs; its workers go on after a pause of {paused_s:.0f} s"
+
+
+def paused_for_good(timeout_s: float, endpoints: str) -> str:
+    return f"its workers were paused for {timeout_s:g} s (join_timeout); no daemon at {endpoints}"
+
+
+def killed_unsaved(*, is_replaced: bool) -> str:
+    began = "has begun" if is_replaced else "may have begun"
+    return f"a later round {began} without this node; its workers are killed without a chance to save"
+
+
+def script_changed(name: str) -> str:
+    return f"{name} has changed since the nodes compared it; the round begins again; this uses no restart"
+
+
+def no_more_forks() -> str:
+    return (
+        "a setting of the script came too late for a forked worker; "
+        "the workers now start as new processes; this uses no restart"
+    )
 
 
 def lacks_output(why: str) -> str:
@@ -292,11 +334,11 @@ def lacks_output(why: str) -> str:
 
 
 def succeeded_without_output(why: str) -> str:
-    return f"the workers have succeeded, but stdout lacks some of their output: {why}"
+    return f"the workers have succeeded; stdout lacks some of their output: {why}"
 
 
 def waits_for_reader(wait_s: float) -> str:
-    return f"the workers have waited {wait_s:.0f} s for the program that reads their output"
+    return f"the workers have waited {wait_s:.0f} s for the reader of their output"
 
 
 def store_failed(error: str) -> str:

@@ -32,6 +32,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceHosts, ServiceState
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
@@ -73,6 +74,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
     service: str = ""  # that this node runs, with `role_first_rank` as its index; empty: it trains
     services: tuple[ServiceHosts, ...] = ()
+    scripts: tuple[str, ...] = ()  # the contents that the scripts of the members had; empty: unknown
+    alike_roles: tuple[str, ...] = ()  # whose members all have the same command
 
     @property
     def has_peers(self) -> bool:
@@ -174,6 +177,9 @@ class JobWork(Struct, frozen=True, kw_only=True):
     pauses: Pauses = NO_PAUSES
     trainings: tuple[str, ...] = ()  # where the job's rescues are
     ended_round: int = 0  # as in Work
+    late_round: int = 0  # the same
+    compares_scripts: bool = False  # members must read theirs again
+    link: Paths | None = None  # see rdzv.node.agent.signs
     alerts: tuple[Alert, ...] = ()  # to print
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
@@ -262,6 +268,9 @@ class Work(Struct, frozen=True, kw_only=True):
     service: ServiceState | None = None
     recap: Recap | None = None
     pauses: Pauses = NO_PAUSES
+    program: Program | None = None
+    late_round: int = 0
+    has_link: bool = False
     memo: bytes = b""
     begun_round: int = 0
     duties: int = 0
@@ -287,6 +296,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     failures: tuple[Failure, ...] = ()  # earliest first
     master_unreachable: bool = False
     store_lost: bool = False
+    has_other_script: bool = False  # than the daemon knew when it sealed the round
     hang: Hang | None = None
     stop_prepared: bool = False  # the daemon wants an agreed stop, and the workers were asked for a promise
     promise: StopPromise | None = None
@@ -342,6 +352,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
             self.phase in (WorkerGroupPhase.FAILED, WorkerGroupPhase.STOPPED, WorkerGroupPhase.LEASE_EXPIRED)
             or self.lease_expired
             or self.store_lost
+            or self.has_other_script
         )
 
     def failure(self, local_rank: int, text: str, at: float, kind: str, *, victim: bool = False) -> Failure:

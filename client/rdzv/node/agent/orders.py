@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import Assignment, Cause, NodeReport, Offer
-from rendezvousd.common.paths import Path
+from rendezvousd.common.paths import Path, Paths
 
 
 class OpenStore(Struct, frozen=True):
@@ -200,6 +200,25 @@ class LogLine(Struct, frozen=True):
     for_job: str = ""  # the text for a console of the whole job; empty: the same
 
 
+class LookAtWorkers(Struct, frozen=True):
+    """Reply with WorkersLooked."""
+
+    round_uid: str
+
+
+class AskFirstNode(Struct, frozen=True, kw_only=True):
+    """Reply with FirstNodeAnswered."""
+
+    link: Paths
+    round_uid: str
+    group_rank: int
+    has_succeeded: bool
+
+
+class PauseWorkers(Struct, frozen=True, kw_only=True):
+    is_on: bool
+
+
 class Exit(Struct, frozen=True, kw_only=True):
     """End the launcher. The last report has `flush_s` at most to reach the daemon."""
 
@@ -214,6 +233,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round
 
 
+SignOrder: TypeAlias = LookAtWorkers | AskFirstNode | PauseWorkers
 HealthOrder: TypeAlias = ReadHardware | RunHealthCommand | EndChecks
 SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
 RescueOrder: TypeAlias = AskHolders | WriteRescue | DropRescue | TakeBackRescue
@@ -231,6 +251,7 @@ Order: TypeAlias = (
     | SurvivorOrder
     | RescueOrder
     | HealthOrder
+    | SignOrder
     | KillNow
     | PrepareStop
     | StopAt

@@ -290,7 +290,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
     is_same_error = verdict.error == error_of(fact.text, fact.exit_code, fact.signal)
     is_expected = bool(agent.rescue.unfit) or (is_same_error and (verdict.is_try or worker_group.is_probe))
     is_suspect = agent.learned_imports.may_have_caused(fact) or agent.taken_files.may_have_caused(fact, worker_group)
-    kind = PRELOAD if is_suspect and not is_expected else fact.kind
+    kind = PRELOAD if fact.is_late or (is_suspect and not is_expected) else fact.kind
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,
         local_rank=fact.local_rank,

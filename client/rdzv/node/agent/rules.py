@@ -18,8 +18,10 @@ from rdzv.node.agent import (
     late_seats,
     messages,
     peers,
+    program,
     rescue,
     services,
+    signs,
     survivors,
     verdicts,
     vitals,
@@ -39,8 +41,8 @@ from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
 
 WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a running job
 STORE_GIVE_UP_S = 30.0  # after failing this long to open a bootstrap store, something is wrong with the host
-# A node whose workers have all succeeded waits this long for a daemon. This covers a failover, and a restart with its
-# recovery window. The success does not depend on whether a daemon receives it.
+# A node that knows of the job's success waits this long for a daemon, so that no spare runs the script again. This
+# covers a failover, and a restart with its recovery window.
 SUCCESS_WAIT_S = 60.0
 LAST_REPORT_S = (
     1.0  # for the daemon to receive that this node leaves; a broken stream would take about as long to notice
@@ -64,6 +66,7 @@ def settle(agent: Agent, now: float) -> Step:
         _name_failure,
         work.follow,
         vitals.follow,
+        signs.follow,
         _stop_workers,
         rescue.follow,
         survivors.release_stop,
@@ -72,6 +75,7 @@ def settle(agent: Agent, now: float) -> Step:
         _drop_taken_files,
         late_seats.follow,
         _take_seat,
+        _check_script,
         collect_evidence,
         agreed_stop.take_part,
         _warm_up,
@@ -162,8 +166,10 @@ def _barrier_until(agent: Agent) -> float | None:
 
 def _stop_workers(agent: Agent, now: float) -> Step:
     worker_group = agent.worker_group
-    if worker_group is None or worker_group.terminated or worker_group.stop_at is not None:
+    if worker_group is None or worker_group.terminated:
         return agent, []
+    if worker_group.stop_at is not None:
+        return signs.kill(agent, now) or (agent, [])
     # This also applies after a success: the node may not offer itself before all leftovers of its workers are gone.
     if (
         agent.is_current
@@ -174,6 +180,8 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and not worker_group.stop_missed
     ):
         return agent, []
+    if (killed := signs.kill(agent, now)) is not None:
+        return killed
     if (at := work.phases_due_at(agent)) is not None and now < at:
         return agent, []
     waits = (at := first_failure.due_at(agent)) is not None and now < at
@@ -267,6 +275,12 @@ def _take_seat(agent: Agent, now: float) -> Step:
     return replace(agent, worker_group=worker_group), [*drops, *noticed, logged, reach]
 
 
+def _check_script(agent: Agent, now: float) -> Step:
+    agent, lines = program.follow(agent)
+    agent, orders = _stop_workers(agent, now) if lines else (agent, [])
+    return agent, [*lines, *orders]
+
+
 def _warn_of_seat(agent: Agent, seat: Assignment) -> Step:
     """Print the warnings about a round that the last one did not have."""
     notices = dict.fromkeys(seat.notice.splitlines())
@@ -280,7 +294,7 @@ def _warn_of_seat(agent: Agent, seat: Assignment) -> Step:
 def _fall_back(agent: Agent, _: float) -> Step:
     old = agent.learned_imports
     new = old.after_cause(agent.desired_state.cause if agent.desired_state is not None else None)
-    if new == old or new.last is None:
+    if new == old or new.last is None or agent.late_round:
         return agent, []
     text = messages.fell_back(new.last) if new.has_fallen_back else messages.learns_again()
     has_changed = new.has_fallen_back != old.has_fallen_back
@@ -291,7 +305,7 @@ def _drop_taken_files(agent: Agent, _: float) -> Step:
     if agent.desired_state is None or agent.worker_group is None or agent.is_current:
         return agent, []  # the cause belongs to a round before this node's workers
     files = agent.taken_files.after_cause(agent.desired_state.cause)
-    if files == agent.taken_files:
+    if files == agent.taken_files or agent.worker_group.assignment.round == agent.late_round:
         return agent, []
     return replace(agent, taken_files=files), [LogLine(Topic.WARN, WITHOUT_FILES)]
 
@@ -401,16 +415,35 @@ def _name_failure(agent: Agent, _: float) -> Step:
 
 def _give_up(agent: Agent) -> Exit:
     """Return the Exit of a node that has waited long enough for a daemon that can serve it."""
-    if agent.unstored is not None and agent.succeeded:
-        return Exit(code=0, text=messages.succeeded_unstored(SUCCESS_WAIT_S, agent.unstored.text), is_outcome=True)
+    if agent.succeeded:
+        return _end_without_daemon(agent)
     if agent.unstored is not None:
         return messages.nothing_stored(agent.config.join_timeout_s, agent.unstored.text, agent.worker_group)
     assert agent.away is not None
-    if agent.succeeded:
-        return Exit(code=0, text=messages.succeeded_without_daemon(success_wait_s(agent)), is_outcome=True)
     return messages.no_daemon_found(
         agent.config.endpoints, agent.config.join_timeout_s, agent.away.text, agent.worker_group
     )
+
+
+def _end_without_daemon(agent: Agent) -> Exit:
+    """Return the Exit of a node whose workers have succeeded.
+
+    Rule "Known success": Without a daemon, a launcher exits with 0 only if it is the only member, or all members have
+    reported their success to the first node, or under `--exit-barrier-timeout`.
+    Why: Rank 0 may have died while it wrote the model, and one node's exit code can complete a scheduler's job.
+    Checked in tests/node/unit/agent/test_signs.py.
+    """
+    trouble = "" if agent.unstored is None else agent.unstored.text
+    if _knows_success(agent):
+        return Exit(code=0, text=messages.succeeded_without_daemon(success_wait_s(agent), trouble), is_outcome=True)
+    if agent.config.exit_barrier_timeout_s is not None:
+        return Exit(code=0, text=messages.succeeded_alone(SUCCESS_WAIT_S, trouble))
+    return Exit(code=RUN_AGAIN, text=messages.outcome_unknown(agent.config.join_timeout_s, trouble))
+
+
+def _knows_success(agent: Agent) -> bool:
+    assert agent.worker_group is not None
+    return agent.worker_group.assignment.group_size == 1 or signs.lingers_until(agent) is not None
 
 
 def gives_up_at(agent: Agent) -> float | None:
@@ -419,13 +452,16 @@ def gives_up_at(agent: Agent) -> float | None:
     trouble = agent.unstored or agent.away
     if trouble is None or not agent.no_processes:
         return None
-    return max(trouble.since, agent.idle_at) + (
-        success_wait_s(agent) if agent.succeeded else agent.config.join_timeout_s
-    )
+    since = max(trouble.since, agent.idle_at)
+    if not agent.succeeded:
+        return since + agent.config.join_timeout_s
+    if _knows_success(agent) or agent.config.exit_barrier_timeout_s is not None:
+        return max(since + success_wait_s(agent), signs.lingers_until(agent) or 0.0)
+    return max(since, agent.signs.at if agent.away is not None else 0.0) + agent.config.join_timeout_s
 
 
 def success_wait_s(agent: Agent) -> float:
-    """Return how long a node whose workers have succeeded waits for a daemon. If the daemon left with the node that
+    """Return how long a node that knows of the job's success waits for a daemon. If the daemon left with the node that
     hosted it, and this node is the only one left, no other node depends on the outcome."""
     assert agent.worker_group is not None
     hosted = agent.desired_state is not None and agent.desired_state.hosted_by not in ("", agent.config.node_name)
@@ -452,6 +488,7 @@ def wakes_at(agent: Agent) -> float | None:
         gate.due_at(agent),
         _barrier_until(agent),
         work.phases_due_at(agent),
+        signs.due_at(agent),
     )
     instants = [at for at in limits if at is not None]
     if not agent.no_processes:

@@ -18,12 +18,14 @@ from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
+from rdzv.node.agent.signs_state import Signs
 from rdzv.node.agent.starts import Starts
 from rdzv.node.agent.taken_files import TakenFiles
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
@@ -36,6 +38,9 @@ class Config(Struct, frozen=True, kw_only=True):
     endpoints: str  # to print
     node_name: str = ""
     machine: str = ""
+    role: str = ""
+    program: Program | None = None  # as at its start; None: no other node's is compared with it
+    has_link: bool = False  # see rdzv.node.agent.signs
     on_event: str = ""
     bad_hosts_file: str = ""
     listing: str = ""  # why that file lists this machine; empty: it does not
@@ -137,6 +142,9 @@ class Agent(Struct, frozen=True, kw_only=True):
     rescue_from: str = ""  # see Work in rendezvous.proto
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     pauses: Pauses = NO_PAUSES  # of the job
+    signs: Signs = Signs()
+    program: Program | None = None
+    late_round: int = 0  # of the job; as in Work
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
     ended_round: int = 0  # as in Work
@@ -283,6 +291,7 @@ def _work(agent: Agent) -> Work:
     of_job = Work(
         duties=duties, trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts
     )
+    of_job = replace(of_job, program=agent.program, late_round=agent.late_round, has_link=config.has_link)
     if config.service:
         seen = ServiceState() if group is None else replace(group.service, round=group.assignment.round)
         of_job = replace(of_job, service=replace(seen, has_check=config.has_ready_check))

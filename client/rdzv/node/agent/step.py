@@ -31,9 +31,11 @@ from rdzv.node.agent import (
     left_out,
     messages,
     peers,
+    program,
     rescue,
     round_facts,
     services,
+    signs,
     survivors,
     trainings,
     urgency,
@@ -60,7 +62,9 @@ from rdzv.node.agent.facts import (
     PausesLearnt,
     PeerTried,
     RoundFact,
+    ScriptRead,
     Signalled,
+    SignFact,
     StoreFailed,
     StoreLost,
     StoreOpened,
@@ -68,6 +72,7 @@ from rdzv.node.agent.facts import (
     TimePassed,
     TrainingUsed,
     Unreaped,
+    WorkerEnded,
     ZygoteLearns,
 )
 from rdzv.node.agent.line_kinds import LineKind
@@ -80,7 +85,6 @@ from rdzv.node.agent.rules import (
     lease_ends_at,
     may_start,
     settle,
-    success_wait_s,
     wakes_at,
     watchdog_ends_at,
 )
@@ -116,7 +120,8 @@ PASSED_ON = (signal.SIGUSR1, signal.SIGUSR2)
 def begin(config: Config, now: float) -> Step:
     """Return a new node and its first orders. It opens a store for its first offer before it reaches a daemon."""
     loops = {0: LoopPhase.STARTS} if config.never_replaced else {}
-    agent = Agent(config=config, loops=loops, away=Away(since=now, text="not reached yet"), idle_at=now)
+    away = Away(since=now, text="not reached yet")
+    agent = Agent(config=config, loops=loops, program=config.program, away=away, idle_at=now)
     return settle(trainings.used(agent, config.earlier_trainings), now)
 
 
@@ -127,6 +132,10 @@ def step(agent: Agent, fact: Fact, now: float) -> Step:
         return agent, []
     before = report(agent)
     agent, logged = _apply(agent, fact, now)
+    if isinstance(fact, WorkerEnded) and fact.is_late:
+        group = agent.worker_group
+        agent, lines = program.without_forks(agent, agent.watermark.round if group is None else group.assignment.round)
+        logged += lines
     agent, orders = settle(agent, now)
     after = report(agent)
     if after == before:
@@ -145,7 +154,11 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
         group = agent.worker_group
         is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
         return (agent, []) if group is None or is_late else round_facts.apply(agent, group, fact, now)
+    if isinstance(fact, SignFact):
+        return signs.apply(agent, fact, now)
     match fact:
+        case ScriptRead():
+            return program.read(agent, fact), []
         case DesiredStateReceived():
             return _desired_state_received(agent, fact.desired_state, now)
         case DaemonAway():
@@ -219,9 +232,10 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             agent = replace(agent, offer=None)
     if old is not None and old.term == desired_state.term and desired_state.revision < old.revision:
         return agent, logged
-    agent = hangs.received(agent, desired_state)
+    agent = signs.received(hangs.received(agent, desired_state), desired_state, now)
     agent, warnings = decisions.received(agent, desired_state)
-    logged += warnings
+    agent, lines = program.without_forks(agent, desired_state.work.late_round)
+    logged += [*warnings, *lines]
     earlier_term = agent.earlier_term or (old is not None and old.term != desired_state.term)
     spare = isinstance(desired_state.status, Waiting) and desired_state.status.reason is WaitReason.SPARE
     agent = replace(agent, spare_since=(now if agent.spare_since is None else agent.spare_since) if spare else None)
@@ -331,7 +345,7 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
         logged = waits.for_daemon(agent, fact.text, left_s)
         return replace(agent, away=away), [logged]
     if agent.succeeded:
-        text = messages.away_after_success(fact.text, success_wait_s(agent))
+        text = messages.away_after_success(fact.text)
     elif agent.worker_lease is not None:
         text = messages.away_with_lease(fact.text, agent.worker_lease.lease_s)
     elif agent.rescue.goes_on or agreed_stop.gate_opens_at(replace(agent, away=away)) is not None:

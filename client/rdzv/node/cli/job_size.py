@@ -5,32 +5,50 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from rdzv.bare.wrapped.variables import ASKED_NODES
+from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.cli.options import Options
 
 _ON_PURPOSE = "If that is intended, give --no-size-warning"
+_ONE_EACH = {"srun": "srun --ntasks-per-node=1", "mpirun": "mpirun --map-by ppr:1:node"}
+_MPI_SIZE, _MPI_LOCAL_SIZE = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"
+
+
+def check_size(options: Options, line: CommandLine, environ: Mapping[str, str]) -> None:
+    """Raises UsageError if several launchers were started, and nothing says how they belong together."""
+    if not options.warns_of_size or "nnodes" in line.given or line.flag("standalone") or ASKED_NODES in environ:
+        return
+    hosts, tasks = _of_srun(environ)
+    starter = "srun" if max(hosts, tasks) > 1 else "mpirun"
+    started = max(hosts, tasks) if starter == "srun" else _count(environ, _MPI_SIZE)
+    if (trainers := started - sum(need.count for need in options.needs)) > 1:
+        effect = "each would train alone, as rank 0" if options.standalone else "only one would train"
+        one_each = f", with one launcher on each host ({_ONE_EACH[starter]})"
+        has_several = tasks > hosts > 0 if starter == "srun" else _count(environ, _MPI_LOCAL_SIZE) > 1
+        nodes = hosts if has_several and hosts else "N" if has_several else trainers
+        raise UsageError(
+            f"{starter} has started {started} launchers, and this job has 1 node, so {effect}: give --nnodes={nodes}"
+            f"{' --rdzv-endpoint=HOST' * options.standalone}{one_each * has_several}. "
+            "For separate jobs, give --standalone"
+        )
 
 
 def size_warning(options: NodeOptions, environ: Mapping[str, str]) -> str:
     """Return the warning, with the option to add. Empty: the size fits."""
-
-    def count(name: str) -> int:
-        text = environ.get(name, "").strip()
-        return int(text) if text.isdecimal() and len(text) < 10 else 0
-
-    most, is_shell = options.max_nodes, bool(environ.get("SLURM_PTY_PORT"))  # a shell runs on one node of its step
-    hosts, tasks = (0, 0) if is_shell else (count("SLURM_STEP_NUM_NODES"), count("SLURM_STEP_NUM_TASKS"))
+    most = options.max_nodes
+    hosts, tasks = _of_srun(environ)
     size = f"this job has {'1 node' if most == 1 else f'at most {most} nodes'}"
     effect = "each trains alone" if options.standalone else "the others wait as spares"
-    if (asked := count(ASKED_NODES)) > most:
+    if (asked := _count(environ, ASKED_NODES)) > most:
         return f"the command asks for {asked} machines, but {size}: {_cure(options, asked)}. {_ON_PURPOSE}"
     services = sum(need.count for need in options.needs)  # the same command may have started them
     if hosts > most + services:
         cure = _cure(options, hosts - services)
         return f"srun has started {hosts} nodes, but {size}, so {effect}: {cure}. {_ON_PURPOSE}"
     if tasks > most + services and tasks > hosts > 0:
-        cure = "give srun --ntasks-per-node=1"
-    elif (tasks := count("OMPI_COMM_WORLD_SIZE")) > most + services and count("OMPI_COMM_WORLD_LOCAL_SIZE") > 1:
-        cure = "give mpirun --map-by ppr:1:node"
+        cure = f"give {_ONE_EACH['srun']}"
+    elif (tasks := _count(environ, _MPI_SIZE)) > most + services and _count(environ, _MPI_LOCAL_SIZE) > 1:
+        cure = f"give {_ONE_EACH['mpirun']}"
     else:
         return ""
     return f"{tasks} launchers were started, several on one host, but {size}, so {effect}: {cure}. {_ON_PURPOSE}"
@@ -38,3 +56,15 @@ def size_warning(options: NodeOptions, environ: Mapping[str, str]) -> str:
 
 def _cure(options: NodeOptions, nodes: int) -> str:
     return f"give rdzvrun --nnodes={nodes}" + " --rdzv-endpoint=HOST on each, and no --standalone" * options.standalone
+
+
+def _of_srun(environ: Mapping[str, str]) -> tuple[int, int]:
+    """Return the numbers of hosts and of tasks of this Slurm step. 0: unknown."""
+    if environ.get("SLURM_PTY_PORT"):  # a shell runs on one node of its step
+        return 0, 0
+    return _count(environ, "SLURM_STEP_NUM_NODES"), _count(environ, "SLURM_STEP_NUM_TASKS")
+
+
+def _count(environ: Mapping[str, str], name: str) -> int:
+    text = environ.get(name, "").strip()
+    return int(text) if text.isdecimal() and len(text) < 10 else 0

@@ -346,7 +346,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             as_exit_codes,
             ours=True,
         ),
-        Argument("no-size-warning", None, "do not warn if the job has fewer nodes than were started", ours=True),
+        Argument("no-size-warning", None, "accept a job that has fewer nodes than were started", ours=True),
         Argument(
             "exit-codes",
             "rdzvrun|torchrun",

@@ -35,6 +35,10 @@ def scheduler_lineage(environ: Mapping[str, str]) -> tuple[str, bool]:
     return (f"{environ.get('SLURM_CLUSTER_NAME', '')}/{job}", attempt not in ("", "0")) if job else ("", False)
 
 
+def is_pod(environ: Mapping[str, str]) -> bool:
+    return "KUBERNETES_SERVICE_HOST" in environ
+
+
 def scheduler_place(environ: Mapping[str, str]) -> str:
     """Return the label that sorts the nodes of a first round as the scheduler does, or "". Slurm numbers neighbours in
     its network one after the other."""
@@ -46,7 +50,7 @@ def scheduler_host(environ: Mapping[str, str]) -> str:
 
     Slurm comes first, because its nodes may be pods.
     """
-    of_pod = environ.get("NODE_NAME", "") if "KUBERNETES_SERVICE_HOST" in environ else ""
+    of_pod = environ.get("NODE_NAME", "") if is_pod(environ) else ""
     name = environ.get("SLURMD_NODENAME", "") or of_pod
     return name if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", name) else os.uname().nodename
 

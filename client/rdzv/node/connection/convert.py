@@ -90,9 +90,10 @@ def _shared(
     return lambda source: dict(zip(names, read(source), strict=True))
 
 
-_assignment_fields = _shared(Assignment, pb.Assigned, without=("services",))
+_LISTS = ("services", "scripts", "alike_roles")
+_assignment_fields = _shared(Assignment, pb.Assigned, without=_LISTS)
 # No daemon needs the other fields back.
-_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "service", "services"))
+_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "service", *_LISTS))
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
 _bad_host_fields = _shared(BadHost, pb.BadHost)
@@ -317,6 +318,9 @@ def _work_pb(work: Work) -> pb.Work:
         alerts=alerts_pb(work.alerts),
         vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
         ended_round=work.ended_round,
+        program=None if work.program is None else pb.Program(**msgspec.structs.asdict(work.program)),
+        late_round=work.late_round,
+        has_link=work.has_link,
     )
 
 
@@ -363,6 +367,9 @@ def _job_work(work: pb.JobWork) -> JobWork:
         getting_ready=work.getting_ready,
         awaited_services=work.awaited_services,
         ended_round=work.ended_round,
+        late_round=work.late_round,
+        compares_scripts=work.compares_scripts,
+        link=_paths(work.link) if work.HasField("link") else None,
         trainings=remember((), work.trainings),
     )
 
@@ -414,8 +421,13 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
 def _status(message: pb.DesiredState, now: float) -> Status | None:
     match message.WhichOneof("status"):
         case "assigned":
-            services = tuple(ServiceHosts(each.service, tuple(each.hosts)) for each in message.assigned.services)
-            return Assignment(**_assignment_fields(message.assigned), services=services)
+            seat = message.assigned
+            return Assignment(
+                **_assignment_fields(seat),
+                services=tuple(ServiceHosts(each.service, tuple(each.hosts)) for each in seat.services),
+                scripts=tuple(seat.scripts),
+                alike_roles=tuple(seat.alike_roles),
+            )
         case "waiting":
             reason = WAITS.get(message.waiting.reason, WaitReason.UNKNOWN)
             return Waiting(reason=reason, left_s=message.waiting.left_ms / 1000)

@@ -41,6 +41,7 @@ WorkerOrder: TypeAlias = (
     | orders.SurvivorOrder
     | orders.RescueOrder
     | orders.HealthOrder
+    | orders.SignOrder
     | orders.KillNow
     | orders.PrepareStop
     | orders.StopAt

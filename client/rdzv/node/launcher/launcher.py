@@ -52,10 +52,12 @@ from rdzv.node.launcher.cpu_wait import CpuWait
 from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
+from rdzv.node.launcher.link import Link
 from rdzv.node.launcher.notices import NOTICE_S
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.report.reporter import Reporter
 from rdzv.node.launcher.rescues import make_rescues
+from rdzv.node.launcher.script_watch import FRESH_S, OFFER_S, ScriptWatch
 from rdzv.node.launcher.service_watch import ServiceWatch
 from rdzv.node.launcher.start_checks import StartChecks
 from rdzv.node.launcher.startup import StartupWatch
@@ -76,7 +78,7 @@ from rdzv.node.processes.ports import FreePorts, StoreError
 from rdzv.node.processes.scratch import remove_stale
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.stores import StoreServer, StoresUnavailable
-from rdzv.page.layout import Sigterm
+from rdzv.page.layout import CHECKPOINT, Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import MISTAKE, WaitReason
@@ -150,7 +152,9 @@ class Launcher(NodeDriver):
         )
         self._processing = asyncio.Lock()
         self._startup = StartupWatch(self._apply_soon, self._warn)
-        self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn)
+        self._link = Link(self._tasks, lambda: self._agent if self._early is None else None, self._apply)
+        self._script = ScriptWatch(options, self._tasks, self._apply_soon)
+        self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn, self._link.answer)
         self._checks = StartChecks(options, self._environ, self._tasks, lambda: self._agent, self._apply, self._warn)
         self._cpu_wait = CpuWait()
         self._note = NoteFile()
@@ -282,7 +286,7 @@ class Launcher(NodeDriver):
             survivors,
             rescues,
             self._survey.variables,
-            self._take_cache,
+            self._before_round,
         )
         if own is not None:
             self._endpoints = (await own,)
@@ -306,10 +310,12 @@ class Launcher(NodeDriver):
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
         earlier = await rescues.start(self._tasks, self._workers.pages, self._supervisor)
-        config = replace(self._agent_config(), earlier_trainings=earlier)
-        config = replace(config, snapshot_nodes=await rescues.snapshot_nodes(earlier))
+        config = replace(
+            self._agent_config(), earlier_trainings=earlier, snapshot_nodes=await rescues.snapshot_nodes(earlier)
+        )
         config = replace(config, listing=await self._notifier.start())
-        self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
+        program = None if self._never_replaced else await self._script.describe(self._environ)
+        self._begin(replace(config, program=program), connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
             options,
             self._workers.pages,
@@ -332,9 +338,11 @@ class Launcher(NodeDriver):
         for fact in early:
             self._apply(fact)
 
-    async def _take_cache(self) -> None:
+    async def _before_round(self) -> None:
         if self._cache is not None:
             await self._cache.before_round(self._agent)
+        self._script.read(older_than_s=FRESH_S)
+        await self._script.wait()
 
     def _is_ready(self) -> bool:
         return self._early is not None or bad_host.is_ready(self._agent)
@@ -355,6 +363,8 @@ class Launcher(NodeDriver):
             enforced_checks=options.enforced_checks,
             check_limit_s=self._health.limit_s,
             watches_work=True,
+            # A member that leaves after its success could not ask, and the others would pause.
+            has_link=options.has_peers and not self._never_replaced and options.exit_barrier_timeout_s is None,
             started_nodes=0 if options.service else started_nodes(self._environ),
         )
 
@@ -483,6 +493,7 @@ class Launcher(NodeDriver):
         self._notifier.follow(self._agent)
         self._checks.follow()
         self._survey.follow(lambda: self._agent)
+        self._script.follow(self._agent)
         if self._workers is not None:
             self._workers.rescues.follow(self._agent)
         if self._agent.config.has_worker_lease:
@@ -617,7 +628,7 @@ class Launcher(NodeDriver):
 
     # -------------------------------------------------------------------------------------------- orders
 
-    def _execute_on_workers(self, order: WorkerOrder) -> None:
+    def _execute_on_workers(self, order: WorkerOrder) -> None:  # noqa: C901  one case for each order
         assert self._workers is not None
         match order:
             case orders.KillNow():
@@ -634,6 +645,8 @@ class Launcher(NodeDriver):
             case orders.Stop():
                 self._is_urgent = False
                 self._tasks.create_task(self._stop(order))
+            case orders.LookAtWorkers() | orders.AskFirstNode() | orders.PauseWorkers():
+                self._execute_for_signs(self._workers, order)
             case orders.ReadHardware() | orders.RunHealthCommand() | orders.EndChecks():
                 self._health.execute(order)
             case orders.PrepareStop() | orders.StopAt() | orders.CheckStop() | orders.OpenGate():
@@ -642,6 +655,17 @@ class Launcher(NodeDriver):
                 self._tasks.create_task(self._rescue(self._workers, order))
             case _:
                 self._execute_on_survivors(self._workers, order)
+
+    def _execute_for_signs(self, workers: Workers, order: orders.SignOrder) -> None:
+        if isinstance(order, orders.AskFirstNode):
+            self._link.ask(order)
+        elif isinstance(order, orders.PauseWorkers):
+            self._supervisor.pause(is_on=order.is_on)
+        else:
+            progress = workers.pages.progress()
+            steps = 0 if progress is None else progress.step or progress.counted_steps
+            is_saving = progress is not None and progress.phase == CHECKPOINT
+            self._apply(facts.WorkersLooked(round_uid=order.round_uid, steps=steps, is_saving=is_saving))
 
     async def _rescue(self, workers: Workers, order: orders.RescueOrder) -> None:
         if isinstance(order, orders.AskHolders | orders.WriteRescue):
@@ -680,8 +704,10 @@ class Launcher(NodeDriver):
 
     async def _serve_store(self, offer_id: str, address: str) -> int:
         surveyed = self._survey.prepare_offer(address or self._session.address)
+        self._script.read()
         port = await self._open_any_store(offer_id, address)
         await surveyed()
+        await self._script.wait(OFFER_S)
         return port
 
     def _mover_port(self, address: str) -> int:
@@ -759,6 +785,7 @@ class Launcher(NodeDriver):
                 endpoint=format_place(self._options.arbiter or self._endpoints),
                 job_uid=self._agent.watermark.job_uid,
                 address=self._session.address,
+                may_fork=not self._agent.late_round,
             )
         except MixedReleasesError as error:
             self._apply(facts.LeaveRequested(signal=0, reason=str(error)))

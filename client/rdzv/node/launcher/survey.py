@@ -63,7 +63,9 @@ class Survey:
         tasks: aio.TaskGroup,
         apply: Callable[[facts.Fact], None],
         warn: Callable[[str], None],
+        answer: Callable[[Sequence[str]], Sequence[str]],
     ) -> None:
+        """`answer`: as for the Responder."""
         self._environ, self._tasks, self._apply, self._warn = environ, tasks, apply, warn
         self._describer, self._has_peers = Describer(options, environ), options.has_peers
         self._description: Description = frozenset()
@@ -71,7 +73,7 @@ class Survey:
         self._described_at = 0.0
         self._code: dict[str, tuple[str, int]] = {}  # the last digest of each part, and its round
         self._own = Paths(node_name=options.node_name, key=secrets.token_hex(8))
-        self._responder = Responder(self._own.key, self._checked_by)
+        self._responder = Responder(self._own.key, self._checked_by, answer)
         self._finding: tuple[str, asyncio.Task[None]] | None = None  # with the address for which it was started
         self._found = Found()
         self._detours: dict[str, Path] = {}  # by library

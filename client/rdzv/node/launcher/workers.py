@@ -123,7 +123,7 @@ class Workers:
         return self.stdio.log_dir.path
 
     async def commands(
-        self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str
+        self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str, may_fork: bool
     ) -> list[WorkerCommand] | None:
         """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
         `continue_round`. Other nodes reach this host at `address`.
@@ -174,7 +174,7 @@ class Workers:
             commands.append(
                 WorkerCommand(
                     local_rank=local_rank,
-                    fork=options.start_method == "zygote",
+                    fork=may_fork and options.start_method == "zygote",
                     argv=argv,
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),

@@ -55,6 +55,7 @@ class ForkedLife:
     generation: int  # numbers the zygotes with learned modules; 0: it had none
     ran_s: float  # without the time of its imports
     is_misfit: bool  # it ended itself, because a learned module did not fit its script
+    is_late: bool = False  # it ended itself, because a setting of its script came too late for the preloaded modules
     error: str = ""  # the first line of its uncaught exception
 
 

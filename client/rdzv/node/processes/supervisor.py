@@ -199,6 +199,10 @@ class Supervisor:
             if isinstance(child, WorkerProcess) and local_rank in (None, child.local_rank):
                 self._post({"do": "signal", "signal": int(number), "id": ident})
 
+    def pause(self, *, is_on: bool) -> None:
+        """Halt the workers and all that they have started, or let them go on."""
+        self._post({"do": "pause", "is_on": is_on})
+
     def withdraw(self) -> None:
         """Cancel workers that still wait for the zygote. Their `spawn` fails."""
         self._post({"do": "withdraw"})

@@ -392,7 +392,7 @@ def test_a_script_that_sets_a_variable_too_late_runs_in_a_new_process(tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_variable_that_is_not_in_the_source_has_its_effect_from_the_next_round_on(tmp_path: Path) -> None:
+def test_a_variable_that_is_not_in_the_source_ends_the_fork(tmp_path: Path) -> None:
     async def story() -> None:
         async with warm(tmp_path, "torch") as n:
             sets = 'import os; os.environ["TORCH_SHOW_CPP_" + "STACKTRACES"] = "1"; import torch'
@@ -400,7 +400,6 @@ def test_a_variable_that_is_not_in_the_source_has_its_effect_from_the_next_round
             code, text = await run(n, "r1", worker)
             assert code == 1
             assert "the script sets TORCH_SHOW_CPP_STACKTRACES too late" in text
-            assert await run(n, "r2", worker) == (0, "")
 
     asyncio.run(story())
 
@@ -419,7 +418,7 @@ def test_a_script_that_uses_one_processor_has_one_thread(tmp_path: Path, monkeyp
     asyncio.run(story())
 
 
-def test_a_script_with_its_own_numpy_runs_in_a_new_process_from_the_next_round_on(tmp_path: Path) -> None:
+def test_a_script_with_its_own_numpy_ends_the_fork(tmp_path: Path) -> None:
     (tmp_path / "vendored").mkdir()
     for folder, value in ((tmp_path, 1), (tmp_path / "vendored", 2)):
         script(folder / "numpy.py", [f"VALUE = {value}", "class random:", "    seed = staticmethod(int)"])
@@ -427,11 +426,10 @@ def test_a_script_with_its_own_numpy_runs_in_a_new_process_from_the_next_round_o
     async def story() -> None:
         async with warm(tmp_path, "textwrap", "numpy") as n:
             path = f"import sys; sys.path.insert(0, {str(tmp_path / 'vendored')!r}); import numpy"
-            worker = n.script("worker.py", path, "sys.exit(numpy.VALUE)")
+            worker = n.script("worker.py", path, "sys.exit(10 + numpy.VALUE)")
             code, text = await run(n, "r1", worker)
             assert code == 1
             assert "the script has its own numpy" in text
-            assert await run(n, "r2", worker) == (2, "")
 
     asyncio.run(story())
 

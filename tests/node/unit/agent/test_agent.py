@@ -470,9 +470,9 @@ def test_a_node_warns_once_that_the_daemon_cannot_store_a_change() -> None:
         assert lines == [f"the job waits until the daemon can store a change: {trouble}"] * count
 
 
-@pytest.mark.parametrize(("exit_code", "wait_s"), [(0, 60), (7, 600)])
-def test_a_node_without_workers_does_not_wait_for_ever_for_a_daemon_that_cannot_store(exit_code, wait_s) -> None:
-    node = AgentSim(slots=1).running()
+@pytest.mark.parametrize(("exit_code", "own_code"), [(0, 91), (7, 7)])
+def test_a_node_without_workers_does_not_wait_for_ever_for_a_daemon_that_cannot_store(exit_code, own_code) -> None:
+    node, wait_s = AgentSim(slots=1).running(), 600
     node.ended(0, exit_code)
     node.gone()
     for passed_s in (0, wait_s - 1):
@@ -480,4 +480,4 @@ def test_a_node_without_workers_does_not_wait_for_ever_for_a_daemon_that_cannot_
         assert none(node.seat(1, write_trouble="the folder is full"), Exit)
     node.now = wakes_at(node.agent)
     end = only(node.receive(TimePassed()), Exit)
-    assert (end.code, f"has stored nothing for {wait_s} s: the folder is full" in end.text) == (exit_code, True)
+    assert (end.code, f"has stored nothing for {wait_s} s: the folder is full" in end.text) == (own_code, True)

@@ -140,8 +140,10 @@ def test_a_node_without_a_daemon_names_its_dead_worker_at_once_and_once(is_daemo
     assert none(node.gone(), LogLine)
 
 
-def test_a_finished_node_without_a_daemon_succeeds() -> None:
-    node = AgentSim().running()
+def test_the_only_member_succeeds_without_a_daemon() -> None:
+    node = AgentSim()
+    node.opened()
+    node.desired_state(replace(node.assignment(1), group_size=1), valid="r1", watermark=1)
     node.receive(DaemonAway(text="stream broke"))
     node.now += 5000
     node.ended(0)

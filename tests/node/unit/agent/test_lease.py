@@ -229,4 +229,4 @@ def test_finished_nodes_and_nodes_without_a_first_reply_have_their_own_timeouts(
     done.ended(1)
     done.gone()
     done.receive(DaemonAway(text="connection refused"))
-    assert wakes_at(done.agent) == done.now + 60
+    assert wakes_at(done.agent) == done.now + 600

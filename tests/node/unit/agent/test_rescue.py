@@ -114,13 +114,16 @@ def test_a_stalled_writer_is_killed_and_no_other_node_writes_until_it_has_ended(
     "ends",
     [
         lambda sim: breaks(sim, writer="other"),
-        lambda sim: sim.desired_state(GATHERING, valid="r2", watermark=2),
         lambda sim: sim.receive(LeaveRequested(signal=15, reason="SIGTERM")),
     ],
-    ids=["another writer", "a later round", "it leaves"],
+    ids=["another writer", "it leaves"],
 )
 def test_a_write_is_given_up(ends):
     assert 1 in only(ends(writing()), Stop).given_up
+
+
+def test_a_writer_is_killed_when_a_later_round_runs():
+    assert only(writing().desired_state(GATHERING, valid="r2", watermark=2), Stop).signal == 9
 
 
 def test_a_daemon_that_cannot_name_a_writer_is_not_waited_for():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 
 import pytest
@@ -14,7 +15,8 @@ from rdzv.node.agent.model import Ended, JobWork, Work
 from rdzv.node.agent.orders import Exit, LogLine
 from rdzv.node.agent.stages import Sign
 from rdzv.node.agent.state import report
-from rdzv.node.cli.job_size import size_warning
+from rdzv.node.cli.arguments import UsageError, read
+from rdzv.node.cli.job_size import check_size, size_warning
 from rdzv.node.cli.options import parse
 from rdzv.node.connection.convert import _work_pb
 from rdzv.page.own_time import activity_of, split
@@ -175,6 +177,31 @@ TWO = {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2"}
 def test_a_job_that_is_too_small_is_named_with_the_option(line, environ, expected):
     found = size_warning(parse([*line.split(), __file__], environ), environ)
     assert expected in found if expected else not found
+
+
+@pytest.mark.parametrize(
+    ("line", "environ", "expected"),
+    [
+        ("", TWO, "as rank 0: give --nnodes=2 --rdzv-endpoint=HOST. For separate jobs, give --standalone"),
+        ("--master-addr=far", TWO, "only one would train: give --nnodes=2."),
+        ("", TWO | {"SLURM_STEP_NUM_TASKS": "16"}, "--nnodes=2 .*--ntasks-per-node=1"),
+        ("", {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "1"}, "mpirun has started 2 .*--nnodes=2"),
+        ("--nnodes=1", TWO, ""),
+        ("--standalone", TWO, ""),
+        ("--no-size-warning", TWO, ""),
+        ("--rdzv-endpoint=head --service=judge", TWO, ""),
+        ("--rdzv-endpoint=head --needs=judge", TWO, ""),
+        ("", TWO | {"PET_NNODES": "1"}, ""),
+        ("", TWO | {"PET_STANDALONE": "1"}, ""),
+        ("", TWO | {"PYTHON_RDZV_ASKED_NODES": "1 "}, ""),
+        ("", TWO | {"SLURM_PTY_PORT": "1"}, ""),
+        ("", {"SLURM_NNODES": "9", "SLURM_NTASKS": "9"}, ""),
+    ],
+)
+def test_several_launchers_without_a_size_are_refused(line, environ, expected):
+    words = [*line.split(), __file__]
+    with pytest.raises(UsageError, match=expected) if expected else contextlib.nullcontext():
+        check_size(parse(words, environ), read(words, environ), environ)
 
 
 @pytest.mark.parametrize(

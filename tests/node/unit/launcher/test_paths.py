@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.net import worker_paths
-from rdzv.net.exchange import Responder, exchange
+from rdzv.net.exchange import Responder, ask, exchange
 from rdzv.node.agent import paths
 from rdzv.node.launcher.survey import check
 from rendezvousd.common.paths import DAEMON, GLOO, NCCL, Path, Paths, Result, Trouble
@@ -49,12 +49,14 @@ def test_an_interface_that_the_host_lacks_is_named_also_from_the_file_of_nccl(mo
 def test_an_exchange_needs_the_key_and_a_silent_launcher_proves_nothing():
     async def story():
         checked = asyncio.Queue()
-        responder = Responder("key", lambda *it: checked.put_nowait(it))
+        responder = Responder("key", lambda *it: checked.put_nowait(it), lambda words: words[::-1])
         path = Path(library=GLOO, address="127.0.0.1", port=responder.port("127.0.0.1"))
         assert await exchange(path, "wrong", "mine", [GLOO], 60) == Result(Trouble.STRANGER)
         assert await exchange(path, "key", "mine", [GLOO], 60) == Result()
         assert await checked.get() == ("mine", [GLOO], "127.0.0.1")
+        assert [await ask(path, key, ["a", "b"]) for key in ("key", "wrong")] == [["b", "a"], []]
         await responder.close()
+        assert await ask(path, "key", ["a"]) == []
         assert await exchange(path, "key", "mine", [], 60) == Result(Trouble.REFUSED, "Connection refused")
         assert (await exchange(replace(path, address="a" * 99), "key", "mine", [], 60)).error == "not an address"
         with socket.create_server(("127.0.0.1", 0)) as busy:

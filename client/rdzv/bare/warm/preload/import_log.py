@@ -9,6 +9,7 @@ the text is a letter and its fields, separated by tabs:
     E name seconds       it has ended; the time is without that of the imports in it
     F name seconds       it has failed
     O json               learned modules that do not fit this worker, each with the reason
+    L                    a setting of the script came too late for a fork
     X json               the uncaught exception that ends the worker
 
 Threads and forked children of the worker write without a lock. A line that they damage is skipped.
@@ -83,6 +84,9 @@ class LogWriter:
     def outdated(self, reasons: Mapping[str, str]) -> None:
         self._write(f"O\t{dumps(reasons)}")
 
+    def is_late(self) -> None:
+        self._write("L")
+
     def ends_by(self, error: BaseException) -> None:
         with contextlib.suppress(Exception):  # of the user's __str__
             self._write(f"X\t{dumps(f'{type(error).__name__}: {error}'.splitlines()[0][:300])}")
@@ -106,6 +110,7 @@ class Imported:
         self.failed: set[str] = set()
         self.outdated: dict[str, str] = {}
         self.error = ""
+        self.is_late = False
         self._surroundings: Surroundings = {}
 
     @property
@@ -127,6 +132,8 @@ class Imported:
                 self.outdated.update(loads(text))
             case ["X", text] if text.startswith('"'):
                 self.error = loads(text)
+            case ["L"]:
+                self.is_late = True
             case ["R", instant]:
                 self.began_at = float(instant)
             case _:

@@ -131,7 +131,11 @@ class WorkerWatcher:
         self._held_at = min(self._held_at, self._now()) if is_held else math.inf
         if (held_s := self._now() - self._held_at) >= self._options.warn_after_s > 0:
             self.warn_once("held", messages.waits_for_reader(held_s))
-        if not is_held and (self._options.service or self._pages.round_uid == group.round_uid):
+        if (
+            not is_held
+            and agent.signs.paused_at is None
+            and (self._options.service or self._pages.round_uid == group.round_uid)
+        ):
             self._alerts.poll(agent, group, self._now())
         self._poll_core_dumps(group)
 
@@ -175,7 +179,7 @@ class WorkerWatcher:
             for rank, page in pages.items()
         }
         were_near = {rank for rank, idle in self.idle.items() if idle.is_nearly_overdue}
-        if self._is_held():
+        if self._is_held() or self._agent().signs.paused_at is not None:
             self.idle = self._progress.excuse(readings)
         elif limits.for_rescue:
             self._poll_pauses(group, readings)
