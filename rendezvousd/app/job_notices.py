@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rendezvousd.common import notices
+from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, Event
 from rendezvousd.common.trainings import how_to_continue
+from rendezvousd.common.vitals import Alert
 from rendezvousd.core.history import JobEventKind
 from rendezvousd.core.model import CauseKind, Job
 from rendezvousd.core.rules import notifier, trainings
@@ -37,15 +40,25 @@ class JobNotices:
     def _note(self, recorded: Recorded) -> None:
         job_entry = self._engine.job_entries.get(recorded.run_id)
         if job_entry is not None and job_entry.job.uid == recorded.job_uid:
-            self._known.setdefault(recorded.job_uid, _Known()).recorded.append(recorded)
+            self._of(job_entry.job, before_seq=recorded.seq).recorded.append(recorded)
         elif recorded.event.kind is JobEventKind.JOB_ENDED:  # a stored job whose nodes have not returned
             self._put(recorded.run_id, Event(END, (recorded.event.text,)))
+
+    def _of(self, job: Job, before_seq: float = math.inf) -> _Known:
+        """Return what is known of a job. At first, these are the alerts that an earlier daemon has had."""
+        if (known := self._known.get(job.uid)) is None:
+            known = self._known[job.uid] = _Known()
+            for old in self._engine.history.of(job):
+                if old.event.alert and old.seq < before_seq:
+                    alert = Alert(old.event.alert, old.event.text, old.event.round)
+                    known.seen, _ = notices.find(known.seen, Hosts(), [alert], old.unix_s)
+        return known
 
     def _forget(self, job: Job) -> None:
         self._known.pop(job.uid, None)
 
     def _follow(self, job: Job) -> None:
-        for event in self._find(job, self._known.setdefault(job.uid, _Known())):
+        for event in self._find(job, self._of(job)):
             self._put(job.run_id, event)
 
     def _find(self, job: Job, known: _Known) -> list[Event]:
@@ -57,7 +70,7 @@ class JobNotices:
         hosts = notifier.for_messages(job, now)
         raised = {event.text for event in happened if event.kind is JobEventKind.ALERT}
         alerts = [alert for alert in job.vitals.alerts if alert.text in raised]
-        known.seen, found = notices.find(known.seen, hosts, alerts, now)
+        known.seen, found = notices.find(known.seen, hosts, alerts, self._engine.history.unix())
         # A verdict that nodes have returned to this daemon has no alert.
         events = [event for event in found if event.kind != BAD_HOST or event.text in raised]
         losses = (event for event in happened if event.kind is JobEventKind.ROUND_BROKE)

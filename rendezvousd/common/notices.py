@@ -77,6 +77,8 @@ def find(seen: Seen, hosts: Hosts, alerts: Sequence[Alert], now: float) -> tuple
     for key, event in present.items():
         if key in seen.keys or (event.kind == LOST_HOST and event.hosts[0] in seen.silent):
             continue
+        if event.alert == BAD_NODE and any(lost.machine in event.hosts for lost in hosts.lost):
+            continue  # its loss has made the host a suspect
         if event.kind == ALERT:
             cause = event.alert, event.hosts or _NUMBER.sub("", event.text)
             if cause in causes:

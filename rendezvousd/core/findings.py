@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, STALL, Alert
 from rendezvousd.core.model import Job
+from rendezvousd.core.streak import Streak
 
 ODD_MAX = 64  # nodes whose differences are kept
 # Only the leader that has raised one of these would notice its end. The next one raises it again if it still applies.
@@ -26,10 +27,12 @@ class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     alerts: tuple[Alert, ...] = ()
     over: tuple[str, ...] = ()
     odd: tuple[tuple[str, str], ...] = ()
+    streak: Streak | None = None  # only what explains an ended job. The nodes of a live one return all of it
 
 
 def findings_of(job: Job) -> Findings:
     """Return what the next leader needs to show this job alike."""
+    streak = job.work.streak
     return Findings(
         went_back=job.work.went_back,
         went_back_round=job.work.went_back_round,
@@ -38,6 +41,9 @@ def findings_of(job: Job) -> Findings:
         alerts=job.vitals.alerts,
         over=tuple(sorted(job.vitals.over)),
         odd=tuple(islice(job.vitals.odd.items(), ODD_MAX)),
+        streak=None
+        if job.ending is None
+        else Streak(round=streak.round, sightings=streak.sightings, tries=streak.tries),
     )
 
 
@@ -49,6 +55,7 @@ def with_findings(job: Job, findings: Findings) -> Job:
         went_back_round=findings.went_back_round,
         went_back_steps=findings.went_back_steps,
         rescue_from=findings.rescue_from,
+        streak=job.work.streak if findings.streak is None or job.ending is None else findings.streak,
     )
     over = _FOLLOWED.intersection(alert.kind for alert in findings.alerts).union(findings.over)
     vitals = replace(job.vitals, alerts=findings.alerts, over=over, odd=Map(findings.odd))

@@ -1,6 +1,6 @@
 """What a job remembers of its earlier rounds, to decide about the next failure. See rules.verdicts.
 
-No backend stores this. Each node gets it as a memo, and returns that to the next daemon, so it also outlives a daemon
+No record has this. Each node gets it as a memo, and returns that to the next daemon, so it also outlives a daemon
 without memory. Times are seconds of the job's age, which is the sum of its rounds and the pauses between them.
 """
 

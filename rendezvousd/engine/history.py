@@ -163,9 +163,9 @@ class History:
         found = what_happened(before, job, events)
         history = self._of(job)
         unix_s = unix_s or self.unix()
-        if found and not job.timed:  # a job that is learned from its nodes again repeats its last round
-            known = {(old.event.kind, old.event.round) for old in history.events if old.event.kind in LASTING}
-            found = [event for event in found if (event.kind, event.round) not in known]
+        if found and not job.timed:  # a job that is learned from its nodes again repeats its past
+            known = {_identity(old.event) for old in history.events} - {None}
+            found = [event for event in found if _identity(event) not in known]
         history.findings = findings_of(job)
         tokens = (event.report.token for event in events if isinstance(event, NodeReported) and event.uid in job.nodes)
         history.token = history.token or next(tokens, "")
@@ -368,6 +368,13 @@ class History:
                 del history.events[index]
                 return
         self._bytes -= history.events.popleft().size
+
+
+def _identity(event: JobEvent) -> object:
+    """Return what is equal for an event and its repetition. None: such an event may really come again."""
+    if event.kind in LASTING:
+        return event.kind, event.round
+    return (event.round, event.text) if event.kind in (JobEventKind.ALERT, JobEventKind.WENT_BACK) else None
 
 
 class Reader:

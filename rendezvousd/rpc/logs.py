@@ -124,13 +124,17 @@ async def _lines(node: Node, reply: Reply | None) -> pb.NodeLogs:
 
 
 def _failed(job: Job, number: int) -> list[tuple[Node, int]]:
-    """Return the first workers that have failed or hung in this round, each with its node. The root cause is first."""
-    causes = job.round.causes if job.round is not None and job.round.number == number else (job.last_cause,)
-    workers = [(cause.uid, cause.failure.rank) for cause in causes if cause is not None and cause.failure is not None]
-    if workers:  # a round has only the likeliest causes, and loses them when the next one is sealed
-        groups = ((node.uid, node.worker_group) for node in job.nodes.values())
-        ended = ((uid, group) for uid, group in groups if group is not None and group.round == number)
-        workers += islice(((uid, failure.rank) for uid, group in ended for failure in group.failures), KEPT_RANKS)
+    """Return the first workers that have failed or hung in this round, each with its node. The root cause is first.
+    Those that have only lost their peer are left out."""
+    root = job.round.cause if job.round is not None and job.round.number == number else job.last_cause
+    if root is None or root.failure is None:
+        return []
+    groups = ((node.uid, node.worker_group) for node in job.nodes.values())
+    failures = (
+        (uid, one) for uid, group in groups if group is not None and group.round == number for one in group.failures
+    )
+    own = ((uid, failure.rank) for uid, failure in failures if not failure.likely_secondary)
+    workers = [(root.uid, root.failure.rank), *islice(own, KEPT_RANKS)]
     return [(job.nodes[uid], rank) for uid, rank in dict.fromkeys(workers) if uid in job.nodes][:KEPT_RANKS]
 
 

@@ -1,7 +1,11 @@
 """An error of the script that comes at one step on two hosts blames neither (Bad data)."""
 
 import pytest
+from msgspec.structs import replace
 
+from rendezvousd.core.findings import findings_of, with_findings
+from rendezvousd.core.rules import recurring
+from rendezvousd.core.work import JobWork
 from tests.daemon.sim.outage_job import OutageJob
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "t.py", line 9\n'
@@ -30,6 +34,8 @@ def test_bad_data_is_named_with_its_step_its_rounds_and_its_hosts(step):
     assert "on b, a, so no host is the cause: OSError: part 25" in text
     assert ("went to waiting for an outage" in text) == (step == 1024)
     assert (job.job.hosts.cases, len(job.job.round.seats), len(blames(job)) <= 1) == ((), 2, True)
+    stored = replace(job.job, work=JobWork())
+    assert recurring.describe(with_findings(stored, findings_of(job.job)).work.streak).endswith("ends too early")
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import psutil
 
 from rendezvousd.app.event_command import EventCommand
 from rendezvousd.common import notices
-from rendezvousd.common.hosts import Hosts, LostHost
+from rendezvousd.common.hosts import BadHost, Hosts, LostHost
 from rendezvousd.common.notices import ALERT, BAD_HOST, END, LOST_HOST, Event, Queue
 from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER, SLOW_RANK, STALL, Alert
 
@@ -26,6 +26,12 @@ def test_a_host_that_falls_silent_and_is_lost_is_one_message():
     lost = Hosts(lost=(LostHost(node_uid="1", machine="b", text="host b was lost"),))
     found = messages((0, Hosts(silent=("b",)), alerts), (30, lost, alerts), (31, lost, alerts))
     assert [(event.kind, event.hosts) for event in found] == [(LOST_HOST, ("b",))]
+
+
+def test_a_loss_that_makes_a_suspect_is_one_message():
+    suspect = BadHost(node_name="b", machine="b", evidence="breaks", reason="it was lost twice")
+    hosts = Hosts(bad=(suspect,), lost=(LostHost(node_uid="1", machine="b", text="host b was lost"),))
+    assert [event.kind for event in messages((0, hosts, [Alert(BAD_NODE, suspect.text)]))] == [LOST_HOST]
 
 
 def test_the_end_of_a_trouble_is_no_message():

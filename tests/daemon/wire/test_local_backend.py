@@ -200,3 +200,22 @@ def test_a_store_outlives_a_kill_or_its_job_ends_with_92(tmp_path, listen, backe
                 await node.until(lambda state: state.ended.exit_code == 92)
 
     asyncio.run(scene())
+
+
+def test_a_restart_repeats_no_alert_and_no_message(tmp_path, listen):
+    events = tmp_path / "events"
+
+    async def scene():
+        async with cast(listen) as make:
+            node = make("job", "a", "1")
+            for number in (1, 2):
+                with daemon(tmp_path, f"--on-event=cat >>{events}", listen=listen):
+                    await (started(node) if number == 1 else node.open())
+                    node.state.work.alerts.add(kind="loader", text=f"a loader has crashed at step {number}", round=1)
+                    await node.report()
+                    shown = await Rdzvctl(listen).shows(f"at step {number}", "events", "job")
+                await node.ended()
+            assert [shown.count(text) for text in ("round 1 formed", "at step 1", "was restarted")] == [1, 1, 1]
+
+    asyncio.run(scene())
+    assert len(events.read_text().splitlines()) == 1
