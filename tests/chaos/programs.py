@@ -46,7 +46,6 @@ class Program:
         self.log = directory / f"{name}.log"
         self.command = list(command)
         self.env = {key: value for key, value in os.environ.items() if not key.startswith(("ETCD_", "PET_"))}
-        self.env["XDG_STATE_HOME"] = str(directory / f"{name}-state")
 
     def start(self) -> None:
         """Start it, or start it again."""
@@ -112,7 +111,9 @@ def etcd_on(host: Host, directory: Path) -> Program:
 
 def daemon_on(host: Host, directory: Path, etcd_host: Host | None) -> Program:
     command = [sys.executable, "-m", "rendezvousd", f"--listen=0.0.0.0:{DAEMON_PORT}", "--insecure"]
-    if etcd_host is not None:
+    if etcd_host is None:
+        command.append("--backend=memory")
+    else:
         command += [
             "--backend=etcd",
             f"--etcd-endpoints={etcd_host.address}:{ETCD_PORT}",

@@ -55,7 +55,7 @@ def test_the_oldest_accounts_make_room():
 
 def test_the_requeues_of_one_job_displace_only_each_other():
     kept = Accounts(unix=lambda: 0)
-    kept.add(account("other", 0))
+    kept.add(account("other", 100))
     page = bytes(accounts.BYTES_MAX // 50)
     for number in range(100):
         kept.add(account("requeued", number, page))
