@@ -127,7 +127,9 @@ class SelfTestNode(Launcher):
 
     def _remove_folder(self) -> None:
         if folder := Path(self._files["folder"]).read_text():
-            shutil.rmtree(folder, ignore_errors=True)
+            parent, name = os.path.split(folder)
+            for path in (folder, os.path.join(parent, f".{name}.rescue")):  # a job that has failed keeps its rescues
+                shutil.rmtree(path, ignore_errors=True)
 
     def _read_rows(self) -> list[report.Row]:
         return [report.Row(*json.loads(line)) for line in Path(self._files["rows"]).read_text().splitlines()]

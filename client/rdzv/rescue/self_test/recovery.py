@@ -126,6 +126,7 @@ class Recovery(Member):
                 dist.all_reduce(gradient)
                 optimizer.step()
                 rdzv.rescue_point(self._checkpoint, model=model, optimizer=optimizer, step=step)
+        self.store.set("rescued size", str(self.size))  # a node may join before the next round
         self._kill_last_rank("rescues")
         with contextlib.suppress(RuntimeError):
             self._wait_in_collective()
@@ -135,10 +136,11 @@ class Recovery(Member):
     def _check_rescue(self) -> None:
         """Each worker reads the rescue, as a script that resumes."""
         killed, problem = shared_file("killed").read_text(), ""
+        size = int(self.store.get("rescued size"))
         try:
             os.listdir(self._checkpoint.parent)  # NFS then forgets what it has cached of the folder
             saved = torch.load(self._checkpoint, map_location="cpu", weights_only=True)
-            if (found := (saved["step"], saved["model"]["weights"].tolist())) != (STEPS, [STEPS * self.size] * 4):
+            if (found := (saved["step"], saved["model"]["weights"].tolist())) != (STEPS, [STEPS * size] * 4):
                 problem = f"reads step {found[0]} with the weights {found[1]} from the rescue of step {STEPS}"
         except (OSError, RuntimeError) as error:
             problem = f"cannot read the rescue ({error})"
