@@ -523,7 +523,7 @@ class ActiveRescues:
         elif self._is_job_over:
             self._trainings.give_back(has_trained=True)
         if has_succeeded or self._group_rank < RECORDERS:
-            self._trainings.sweep(has_succeeded=has_succeeded, say=say, has_trained=self._usage.has_trained)
+            self._trainings.sweep(has_succeeded=has_succeeded, say=say)
         if not has_succeeded and self._group_rank < RECORDERS:
             has_hint = not self._moving.bucket.leftovers()
             for line in leftovers.describe(self._trainings.known(), is_job_over=self._is_job_over, has_hint=has_hint):

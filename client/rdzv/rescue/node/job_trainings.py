@@ -164,12 +164,12 @@ class JobTrainings:
             if record and (training in self.used or is_named or record.get("job") == self.seeker.owner.job):
                 claims.renew(Folder(Path(training)), claim)
 
-    def sweep(self, *, has_succeeded: bool, say: Callable[[str], None], has_trained: bool = True) -> None:
+    def sweep(self, *, has_succeeded: bool, say: Callable[[str], None]) -> None:
         """Remove from the folders what the job's end has made useless. Raises OSError."""
         wrapped = self._options.ended_launches
         spared = [stem for launch in ended_launches.read(wrapped) for stem in launch.trainings] if wrapped else []
         self.renew_claims(has_left=True)
-        end = replace(self.end(has_succeeded=has_succeeded), spared=tuple(spared), has_trained=has_trained)
+        end = replace(self.end(has_succeeded=has_succeeded), spared=tuple(spared))
         swept = keeping.sweep(Disk(), end)
         for line in swept.lines:
             say(line)

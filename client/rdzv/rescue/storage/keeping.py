@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from collections.abc import Collection
 from pathlib import Path
@@ -75,6 +76,10 @@ def sweep(place: Lasting, end: JobEnd) -> Swept:
             place.remove(training.key)
             if training.size:
                 lines.append(f"the rescue {place.path_of(training.key)} ({size_text(training.size)}) is removed: {why}")
+    for training in decided.old:
+        path = place.path_of(training.key)
+        unused = f"the rescue {path} ({size_text(training.size)}) has not been used for {retention.KEPT_DAYS} days"
+        lines.append(f"{unused}; to remove it: rdzvctl rescues remove {shlex.quote(path)}")
     return Swept(decided.finished, list(map(one_line, lines)), decided.left_bytes)
 
 

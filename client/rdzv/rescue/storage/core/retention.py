@@ -43,7 +43,6 @@ class JobEnd:
 
     seeker: Seeker
     has_succeeded: bool
-    has_trained: bool = True  # a new step
     used: tuple[str, ...] = ()  # by the workers of this node
     listed: tuple[str, ...] = ()  # by the job's other nodes, its lineage or `--rescue-from`
     spared: tuple[str, ...] = ()  # of earlier launches of a command under `--wrap`
@@ -54,6 +53,7 @@ class Sweep(NamedTuple):
     finished: list[str]  # the job's own, which its success has made useless
     useless: list[tuple[Training, str]]  # of other jobs, each with the reason
     left_bytes: int  # of other jobs
+    old: Sequence[Training] = ()  # those of them that no job has used for KEPT_DAYS
 
 
 def part_bytes(shard: Label, workers: int, medium: Medium) -> int:
@@ -126,18 +126,20 @@ def at_end(end: JobEnd, trainings: Sequence[Training]) -> Sweep:
     """Return which trainings of a folder or a bucket a job removes when it ends.
 
     Rule "Saved steps stay": A job deletes only the steps that it has written, continued, or passed as the same run, and
-    never those of a live job. Only a success or a later step does so, apart from the limits on age and disk.
+    never those of a live job. Only a success, a later step or a full disk removes an unfinished training.
     Why: Neither another run of a sweep nor a command that is repeated by mistake may cost a run its steps.
     Checked in tests/rescue/sim/test_catalogue.py.
     """
     spared = {*end.spared, *end.kept}
     own = [training for training in trainings if _is_own(end, training) and training.key not in end.kept]
     others = [training for training in trainings if training not in own and training.key not in spared]
-    reasons = [(training, _why_useless(end, training, own)) for training in others]
+    unfinished_jobs = {other.owner.job for other in others if other.size and not other.has_ended}
+    reasons = [(training, _why_useless(end, training, own, unfinished_jobs)) for training in others]
     return Sweep(
         finished=sorted({*end.used, *(training.key for training in own)} - {*end.kept}) if end.has_succeeded else [],
         useless=[(training, why) for training, why in reasons if why],
         left_bytes=sum(training.size for training, why in reasons if not why),
+        old=[training for training, why in reasons if not why and training.size and _is_old(training)],
     )
 
 
@@ -175,11 +177,16 @@ def _is_own(end: JobEnd, training: Training) -> bool:
     return training.owner.job == end.seeker.owner.job or not (is_interrupted or training.life is Life.ALIVE)
 
 
-def _why_useless(end: JobEnd, other: Training, own: Sequence[Training]) -> str:
+def _is_old(training: Training) -> bool:
+    return training.life is Life.OVER and training.idle_s > KEPT_DAYS * 86400
+
+
+def _why_useless(end: JobEnd, other: Training, own: Sequence[Training], unfinished_jobs: Collection[str]) -> str:
     """Return why the training of another job can go. Empty: it stays."""
     if other.life is not Life.OVER or other.has_checkpoint or other.owner.job in end.seeker.adopted:
         return ""
-    if other.idle_s > KEPT_DAYS * 86400 and other.key not in end.listed and (end.has_trained or other.has_ended):
+    is_needed = other.owner.job in unfinished_jobs or (other.furthest is not None and not other.has_ended)
+    if _is_old(other) and other.key not in end.listed and not is_needed:
         return f"no job has used it for {KEPT_DAYS} days"
     owner = end.seeker.owner
     is_same_run = other.owner.command == owner.command and other.owner.rescue_dir in (None, owner.rescue_dir)

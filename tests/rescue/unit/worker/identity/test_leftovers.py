@@ -56,15 +56,28 @@ def left_by(tmp_path, monkeypatch):
         ({"step": 20}, True),
         ({"step": 61}, True),
         ({"command": "other", "days": 29}, True),
-        ({"command": "other", "days": 31}, False),
+        ({"command": "other", "days": 31}, True),
         ({"ending": ".before", "days": 31}, True),
     ],
 )
-def test_saved_steps_stay_until_they_are_passed_or_have_expired(left_by, other, stays):
+def test_saved_steps_stay_until_they_are_passed(left_by, other, stays):
     (folder, _), (own, claim) = left_by("other", **other), left_by("own")
     swept = sweep(claim, has_succeeded=False)
     assert swept.left_bytes == 200_000 if stays else f"{folder.stem} (0.2 MB) is removed: " in swept.lines[0]
     assert (any(folder.stem.parent.glob("other*")), own.state_bytes()) == (stays, 200_000)
+
+
+@pytest.mark.parametrize("has_unfinished", [True, False])
+def test_age_removes_only_a_run_whose_trainings_have_all_finished(left_by, has_unfinished):
+    (first, _), (second, _) = (left_by(name, command="other", step=10, days=31) for name in ("first", "second"))
+    for folder, has_ended in ((first, True), (second, not has_unfinished)):
+        folder.put(".json", folder.read() | {"job": "other", "has_ended": has_ended})
+        claims.renew(folder, claims.JobClaim(command="other", trainings=[str(folder.stem)], has_left=True))
+        os.utime(folder.file(".job"), (time.time() - 86400 * 31,) * 2)
+    lines = sweep(left_by("own")[1], has_succeeded=True).lines
+    assert [bool(folder.state_bytes()) for folder in (first, second)] == [has_unfinished] * 2
+    hint = f"{second.stem} (0.2 MB) has not been used for 30 days; to remove it: rdzvctl rescues remove {second.stem}"
+    assert (hint in "".join(lines)) == has_unfinished
 
 
 @pytest.mark.parametrize(
