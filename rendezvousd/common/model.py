@@ -36,11 +36,12 @@ NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a grea
 WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
 NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose gradients are not finite
 DIVERGED = "diverged"  # the same, and the step is tried no more
+IN_DOUBT = "in-doubt"  # the worker lives, and neither its rescue nor a start without it gives the right result
 PROBED = "probed"  # the worker lives, and has made the one update of a round without the rescue
 MISTAKE = "mistake"  # the command line of a service is wrong
 UNREADY = "unready"  # the worker was not started, because a service was not ready in time
 # A restart would not help, so the job fails even if restarts are left.
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, DIVERGED, MISTAKE)
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, DIVERGED, MISTAKE, IN_DOUBT)
 
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")

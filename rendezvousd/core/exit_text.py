@@ -10,6 +10,7 @@ from rendezvousd.common.model import (
     ALONE,
     COLLECTIVE,
     DIVERGED,
+    IN_DOUBT,
     MISTAKE,
     NO_PROGRESS,
     NO_RETRY,
@@ -48,13 +49,19 @@ OPTIONS = {
     WENT_BACK: " (--on-step-loss=fail)",
     DIVERGED: " (--bad-numbers)",
     MISTAKE: "",
+    IN_DOUBT: "",
 }
 OF_LIVE_WORKERS = {
     NOT_FINITE: "has refused an update whose gradients are not finite",
     COLLECTIVE: "could not finish a collective",
     PROBED: "has made the update of the probe",
 }
-# Characters that are shown of the reason why a worker could not be started.
+WITH_REASON = {
+    SPAWN: "could not be started",
+    MISTAKE: "has a mistake in its command line",
+    IN_DOUBT: "cannot go on with --rescue",
+}
+# Characters that are shown of that reason.
 TEXT_MAX = 300
 
 
@@ -72,9 +79,8 @@ def timeout_in(text: str) -> str:
 
 def describe_end(failure: Failure) -> str:
     """Return how a worker ended, as the end of a sentence about it: "exited with code 3"."""
-    if failure.kind in (SPAWN, MISTAKE):
+    if what := WITH_REASON.get(failure.kind):
         why = failure.text.strip().partition("\n")[0]
-        what = "could not be started" if failure.kind == SPAWN else "has a mistake in its command line"
         return what + (f": {why[:TEXT_MAX]}" if why else "")
     why = OPTIONS.get(failure.kind, "")
     if failure.kind == WENT_BACK:

@@ -18,8 +18,11 @@ AT_A_TIME = 4
 RIGHT = (1, 6, 11, 22, 27, 62, 72, 154, 161, 198, 212, 227, 258, 272, 294, 329, 335, 402, 512)
 RIGHT += (20, 41, 53, 175, 229, 305, 373)
 RIGHT += (2602,)  # its ranks copy one step in different hooks
+RIGHT += (1799170626, 1799170672)  # a stream of Lightning at another size; an evaluation that steps aside
+RIGHT += (7000, 7007)  # `betas` from a sharded checkpoint; a job that ends in place of stepping aside again
 # Only `.ci/run slow` runs these.
-SLOW = (11, 27, 62, 72, 161, 212, 258, 272, 294, 335, 402, 512, 20, 41, 175, 229, 305, 373)
+SLOW = (11, 27, 62, 72, 161, 212, 258, 272, 294, 335, 402, 512, 20, 41, 175, 229, 305, 373, 1799170626, 1799170672)
+SLOW += (7000, 7007)
 # The rules that each seed breaks, and the fault behind that.
 WRONG = {}
 OWN_CHECKPOINTS = {

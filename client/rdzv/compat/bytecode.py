@@ -105,23 +105,35 @@ def variables_of_next_item(code: CodeType, offset: int) -> Iterator[str]:
     return loop_variables_at(code, offset + 4)
 
 
-def sums_in(code: CodeType) -> Iterator[tuple[str, str]]:
-    """Yield the two names of each sum of variables or their attributes, such as `args.start + index`."""
-    operands: list[str] = []
+_SIGNS = {"BINARY_ADD": "+", "INPLACE_ADD": "+", "BINARY_MULTIPLY": "*", "BINARY_SUBTRACT": "-", "BINARY_SUBSCR": "[]"}
+
+
+def sums_in(code: CodeType) -> Iterator[tuple[str, ...]]:
+    """Yield the names in each sum of several variables, attributes or items, such as `args.start + 2 * index + 1`."""
+    operands: list[list[str]] = []
+    key = None  # the text that the last instruction has loaded
     for instruction in dis.get_instructions(code):
         operation = instruction.opname
         argument = instruction.argval
+        sign = _SIGNS.get(operation) or instruction.argrepr.rstrip("=") * (operation == "BINARY_OP")
         if operation.startswith(("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF")):
-            operands += argument if isinstance(argument, tuple) else [argument]
+            operands += ([name] for name in (argument if isinstance(argument, tuple) else [argument]))
+        elif operation in ("LOAD_CONST", "LOAD_SMALL_INT"):
+            operands.append([])
         elif operation == "STORE_FAST_LOAD_FAST":
-            operands = [argument[1]]
-        elif operation == "LOAD_ATTR" and operands:
-            operands[-1] += f".{argument}"
+            operands = [[argument[1]]]
+        elif operation == "LOAD_ATTR" and operands and len(operands[-1]) == 1:
+            operands[-1][0] += f".{argument}"
+        elif sign == "[]" and key is not None and len(operands) >= 2 and len(operands[-2]) == 1:
+            operands[-2:] = [[f"{operands[-2][0]}.{key}"]]
+        elif len(operands) >= 2 and (sign in ("+", "*") or (sign == "-" and not operands[-1])):
+            is_sum = sign == "+" and all(operands[-2:])
+            operands[-2:] = [operands[-2] + operands[-1]]
+            if is_sum:
+                yield tuple(operands[-1])
         elif operation != "EXTENDED_ARG":
-            is_sum = operation in ("BINARY_ADD", "INPLACE_ADD") or instruction.argrepr in ("+", "+=")
-            if is_sum and len(operands) >= 2:
-                yield operands[-2], operands[-1]
             operands = []
+        key = argument if operation == "LOAD_CONST" and isinstance(argument, str) else None
 
 
 def breaks(frame: FrameType) -> bool:

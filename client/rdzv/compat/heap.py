@@ -79,10 +79,3 @@ def youngest_first(kinds: frozenset[type]) -> Iterator[list[Any]]:
     for generation in range(3):
         objects = gc.get_objects(generation)
         yield list(itertools.compress(objects, map(wanted.__contains__, map(id, map(type, objects)))))
-
-
-def holders_of(values: list[Any]) -> list[Any]:
-    """Return the objects that refer to these, directly or through their `__dict__`. This reads the whole heap."""
-    found = gc.get_referrers(*values) if values else []
-    dictionaries = [holder for holder in found if type(holder) is dict and "__builtins__" not in holder]
-    return found + (gc.get_referrers(*dictionaries) if dictionaries else [])

@@ -25,12 +25,15 @@ class _Training:
     circumstances: set[str] = field(default_factory=set)  # since that promise
 
 
-def problems_of_progress(jobs, program):
+def problems_of_progress(jobs, program, after_aside=()):
+    """`after_aside`: the jobs before which an evaluation of their run has stepped aside, as they would have."""
     trainings = [_Training() for _ in range(program.trainings)]
     lost_files = set()
     for job in jobs:
         for training in trainings:
             _note_acts(job.acts, training)
+        if any(job is other for other in after_aside):
+            _release(trainings)
         restarts = rounds_after(job)
         for stretch in stretches_of(job):
             if stretch.start.round in restarts:

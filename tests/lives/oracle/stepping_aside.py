@@ -7,11 +7,17 @@ from tests.lives.oracle.stretches import stretches_of
 
 _LINE = re.compile(r"warning: --rescue steps aside: (.*?)\. [A-Z]")
 _REFUSAL = re.compile("cannot continue the rescue of --rescue-from: (.*)")
+_END = re.compile(r"warning: --rescue ends the job: (.*?)\. The job has stepped aside for that before")
 WRITERS = ("checkpoints", "exports_weights")
 
 
 def causes_of(job):
-    return {*_LINE.findall(job.console), *_REFUSAL.findall(job.console)}
+    return {*_LINE.findall(job.console), *_REFUSAL.findall(job.console), *_END.findall(job.console)}
+
+
+def has_ended_in_doubt(job):
+    """Return whether it has ended in place of stepping aside for the second time."""
+    return 92 in job.codes and bool(_END.search(job.console))
 
 
 def is_refused(job):
@@ -25,7 +31,10 @@ def rounds_after(job):
     return set() if is_refused(job) else {int(end[1]) + 1 for end in ends if end}
 
 
-def problems_of_stepping_aside(job, program):
+def problems_of_stepping_aside(job, program, earlier=()):
+    """`earlier`: the jobs before this one."""
+    if has_ended_in_doubt(job) and not any(_LINE.search(other.console) for other in (*earlier, job)):
+        yield Problem("steps aside", "it ends for a second time of stepping aside, and there was no first")
     for cause in sorted(causes_of(job)):
         if not _explains(program, cause):
             yield Problem("steps aside", f"no habit explains that {cause}")

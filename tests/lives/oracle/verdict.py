@@ -8,7 +8,13 @@ from tests.lives.oracle.excuses import excuse_for
 from tests.lives.oracle.problem import Problem
 from tests.lives.oracle.progress import problems_of_progress
 from tests.lives.oracle.results import problems_of_results
-from tests.lives.oracle.stepping_aside import causes_of, is_refused, problems_of_stepping_aside, rounds_after
+from tests.lives.oracle.stepping_aside import (
+    causes_of,
+    has_ended_in_doubt,
+    is_refused,
+    problems_of_stepping_aside,
+    rounds_after,
+)
 from tests.lives.oracle.stretches import Start, stretches_of
 
 ROUNDS_OF_A_BUG = 7  # the first one, three without progress, a probe, and two around it
@@ -42,11 +48,12 @@ def evaluate(program, history, reference):
     for run, argument in (("main", "0"), ("copy", "0"), ("sibling", "1")):
         jobs = history.jobs_of(run)
         if jobs and plain.has_succeeded:
-            problems += problems_of_progress(jobs, program)
+            problems += problems_of_progress(jobs, program, _after_aside(judged))
             if jobs[-1].has_succeeded:
                 problems += problems_of_results(jobs, program, functools.partial(reference, argument))
     problems += [Problem("saved step", complaint) for complaint in history.complaints]
-    problems += [problem for job in judged for problem in problems_of_stepping_aside(job, program)]
+    for number, job in enumerate(judged):
+        problems += problems_of_stepping_aside(job, program, judged[:number])
     verdict = Verdict(has_stepped_aside=any(map(causes_of, judged)))
     for problem in dict.fromkeys(problems):
         if excuse := excuse_for(problem):
@@ -54,6 +61,13 @@ def evaluate(program, history, reference):
         else:
             verdict.problems.append(problem)
     return verdict
+
+
+def _after_aside(jobs):
+    looks = (number for number, job in enumerate(jobs) if job.run == "evaluation" and causes_of(job))
+    return [
+        next((job for job in jobs[number:] if job.run == run), None) for number in looks for run in ("main", "copy")
+    ]
 
 
 def _problems_of_job(job, program, reference):
@@ -69,7 +83,9 @@ def _problems_of_job(job, program, reference):
     if job.has_hung:
         yield problem("hangs", "has neither trained nor ended")
     elif job.run == "evaluation":
-        if not job.has_succeeded and job.reports:  # a damaged rescue may be refused before the script starts
+        if (
+            not job.has_succeeded and job.reports and not has_ended_in_doubt(job)
+        ):  # a damaged rescue may be refused before the script starts
             yield problem("fails", f"has ended with {job.codes}")
     elif program.has("bug") and job.has_succeeded and not _misses_its_bug(job, reference):
         yield problem("hides a bug", "has succeeded, although the program fails without us")
@@ -79,7 +95,7 @@ def _problems_of_job(job, program, reference):
         is_one_suspicion = rounds <= len(job.happenings) + ROUNDS_OF_A_SUSPICION
         circumstance = "first met in a resume" if has_resumed and is_one_suspicion else ""
         yield problem("repeats a bug", f"has taken {rounds} rounds", circumstance)
-    elif not program.has("bug") and not job.has_succeeded and not was_ended:
+    elif not program.has("bug") and not job.has_succeeded and not was_ended and not has_ended_in_doubt(job):
         yield problem("fails", f"has ended with {job.codes}, after {job.acts}")
     elif not program.has("bug") and rounds > len(job.happenings) + ROUNDS_WITHOUT_EVENTS:
         kinds = (happening.event.kind for happening in job.happenings)

@@ -10,6 +10,7 @@ import os
 import signal
 import socket
 import struct
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
@@ -55,6 +56,12 @@ def finished(training, step, net, results):
 
 def files(pattern):
     """Report the final files. The part of a path that matches `pattern` is left out of its name."""
+    # `--rescue` follows the reads of the script, but not those of its own threads.
+    with ThreadPoolExecutor(1, thread_name_prefix="rdzv-probe") as pool:
+        at("exit", 0, 0, files=pool.submit(_files, pattern).result())
+
+
+def _files(pattern):
     found = {}
     for root in sorted(Path().glob(pattern)):
         for path in root.rglob("*"):
@@ -69,7 +76,7 @@ def files(pattern):
                             found.setdefault(f"{name}, grad_norm of step {entry['step']}", []).append(
                                 repr(entry["grad_norm"])
                             )
-    at("exit", 0, 0, files=found)
+    return found
 
 
 def _content(path):

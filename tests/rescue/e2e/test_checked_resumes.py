@@ -22,7 +22,8 @@ for epoch in rdzv.epochs(state, range(3)):
         model(torch.rand(2, 4) + unseen.count + (next(source) if source else 0)).square().sum().backward()
         optimizer.step()
         times = numpy.append(times, time.monotonic())
-        if "kill" in sys.argv and (epoch, at, dist.get_rank(), rdzv.round().number) == (0, 5, 1, 1):
+        kills = (1, 3) if "twice" in sys.argv else (1,) if "kill" in sys.argv else ()
+        if (epoch, at, dist.get_rank()) == (0, 5, 1) and rdzv.round().number in kills:
             os.kill(os.getpid(), 9)
     schedule.step()
     if dist.get_rank() == 0:
@@ -31,27 +32,37 @@ dist.destroy_process_group()
 """
 
 
-def console(jobs, option, *words):
+def console(jobs, option, *words, code=0):
     (folder := jobs.directory / "project" / "run").mkdir(parents=True)
     (folder / "train.py").write_text(SCRIPT)
-    line = (*option.split(), "--standalone", "--nproc-per-node=2", "--max-restarts=1", "train.py", *words)
+    line = (*option.split(), "--standalone", "--nproc-per-node=2", "--max-restarts=3", "train.py", *words)
     node = jobs.start("a", str(RDZVRUN), *line, env=WARM_ENV, directory=folder)
-    assert node.ends() == 0
+    assert node.ends() == code
     return node.text()
 
 
-def test_a_difference_that_no_observer_sees_is_in_the_last_line(jobs):
+def test_a_difference_that_no_observer_sees_steps_aside(jobs):
     text = console(jobs, "--rescue", "kill", "unseen")
     assert "has another input than before. The likely cause is" in text
-    assert "job succeeded, but the resume differs" in text.splitlines()[-1]
+    assert "--rescue steps aside: the resume differs in the computation" in text
+    assert "round 3: 1 node, ranks 0-1, restart 1/3" in text
+    assert text.endswith("job succeeded\n")
     assert "the same as before" not in text
+
+
+def test_the_second_time_ends_the_job_with_92(jobs):
+    text = console(jobs, "--rescue", "twice", "unseen", code=92)
+    assert "--rescue ends the job: the resume differs" in text
+    assert "cannot go on with --rescue: the resume differs" in text
+    assert "round 5" not in text
+    assert "run the command again with --rescue-from=" in text
 
 
 @pytest.mark.slow
 def test_a_value_that_was_left_out_sends_the_job_back_without_a_restart(jobs):
     text = console(jobs, "--rescue", "kill", "left out")
     assert text.count("`source` (a new iterator) is not carried") == text.count("resuming from") + 1
-    assert "round 3: 1 node, ranks 0-1, restart 1/1" in text
+    assert "round 3: 1 node, ranks 0-1, restart 1/3" in text
     assert text.endswith("job succeeded\n")
 
 

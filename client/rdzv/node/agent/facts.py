@@ -249,6 +249,7 @@ class RescueWord(enum.Enum):
     UNFIT = "unfit"  # it is about to fail, because it cannot go on from that; `text` says why
     UNREAD = "unread"  # it must not train without a step that it cannot read; `text` has the error
     DIVERGED = "diverged"  # its script has loaded a checkpoint that is not finite; `text` names it
+    IN_DOUBT = "in doubt"  # neither a resume nor a plain start would help; `text` has the cause
     NOT_RESUMED = "not resumed"  # `text` says why this round does not continue from the last rescue
     ARMED = "armed"  # it is in this training, which can be rescued
     ADVANCED = "advanced"  # it has made a new step in it

@@ -55,6 +55,7 @@ from rendezvousd.common.model import (
     ALONE,
     DIVERGED,
     HOPELESS,
+    IN_DOUBT,
     NO_PROGRESS,
     NOT_FINITE,
     OOM,
@@ -75,6 +76,12 @@ PAUSE_MAX_S = 16.0  # below 30 s, after which the daemon gives away the seat of 
 PAUSE_GROWTHS_MAX = 10  # the maximum is reached by then, and the power must not overflow
 # Bytes of one failure's text. With the note that cut() adds, this is below the daemon's own limit of 8 KiB.
 TEXT_MAX = 8128
+_FAILING_WORDS = {
+    RescueWord.PROBED: PROBED,
+    RescueWord.UNREAD: WENT_BACK,
+    RescueWord.DIVERGED: DIVERGED,
+    RescueWord.IN_DOUBT: IN_DOUBT,
+}
 
 
 def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) -> Step:
@@ -117,7 +124,7 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
 
 
 def _rescue_news(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Step:
-    kind = {RescueWord.PROBED: PROBED, RescueWord.UNREAD: WENT_BACK, RescueWord.DIVERGED: DIVERGED}.get(fact.word)
+    kind = _FAILING_WORDS.get(fact.word)
     if fact.word is RescueWord.UNFIT and fact.text.startswith(STEPPING_ASIDE) and agent.config.on_step_loss == "fail":
         kind = WENT_BACK
     if kind is None:

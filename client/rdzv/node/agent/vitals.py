@@ -22,7 +22,6 @@ from rendezvousd.common.vitals import (
     NEW_FOLDER,
     RESUME_DIFFERS,
     SILENCE_OVER,
-    STALE_FILE,
     STALL_OVER,
     WEIGHTS,
     Alert,
@@ -81,8 +80,7 @@ def reservation(agent: Agent) -> str:
     last = agent.watermark.round
     found = (it for it in agent.alerts_printed if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last))
     folders = [it for it in agent.alerts_printed if it.kind == NEW_FOLDER]
-    files = [it for it in agent.alerts_printed if it.kind == STALE_FILE]
-    texts = [it.text for it in (*list(found)[:1], *files[-1:], *folders[-1:])] + lost_steps(agent)
+    texts = [it.text for it in (*list(found)[:1], *folders[-1:])] + lost_steps(agent)
     return f", but {'; '.join(texts)}" if texts else ""
 
 

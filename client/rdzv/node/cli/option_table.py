@@ -215,7 +215,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rescue-inexact",
             None,
-            "train on if a resume differs because a value was left out, instead of going back to the last checkpoint",
+            "train on if a repeated step differs, as in a script that draws without a seed, instead of stepping aside",
             ours=True,
         ),
         Argument(

@@ -7,27 +7,58 @@ the files and the data that the saved step has had, and nothing repairs those. S
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 
 OWN_PATH = "Give the set-up another path, or let it keep a file that exists"
 PUT_BACK = "Put that file back, or touch it to resume without it"
-AT_THE_END = "Save at the end of the epoch"
+AT_THE_END = "Write that file at the end of the epoch"
 OWN_FOLDER = "Give each training its own folder, and change no file of an earlier one"
 SAME_ITEMS = "Give rdzv.epochs() the same items in each start"
 SAME_DATA = "Pass each training its settings as arguments, and seed its data"
-SEED_SPLIT = "Give the split a seed. --rescue-inexact would resume"
+SEED = "If the script draws without a seed on purpose, --rescue-inexact trains on"
 OWN_VERSION = "Give each version of that file its own name, or keep its content in a variable"
-SAME_NAME = "Give the file a fixed name, and put the time into the name of its folder"
+IN_VARIABLE = "Keep the rows that the script needs in a variable. --rescue-inexact would train on"
+SAME_NAME = "Give the file a fixed name, and make its folder before the training"
+SAME_FOLDER = "Give the script the same output folder in each start"
 OWN_CHECKPOINTS = "Rely on the trainer's own checkpoints, and report this as a bug of rendezvousd"
 
 
-class Reason(NamedTuple):
-    """Why the job steps aside. Both are sentences without their full stop."""
+class Doubt(Enum):
+    """NAME.cause stores these values."""
 
+    STEP = "step"  # a repeated step or its data differs
+    SPLIT = "split"
+    POSITION = "position"
+    LOST_FILE = "lost file"
+    EARLY_READ = "early read"  # by a repeated step
+    LATE_READ = "late read"  # after those, so the script's checkpoints have moved on too
+    REPEATED_ROWS = "repeated rows"  # each restart adds more of them
+
+
+class Reason(NamedTuple):
+    """Why the job must not resume. `cause` and `fix` are sentences without their full stop."""
+
+    doubt: Doubt
     cause: str
     fix: str
+    file: str = ""
+
+    @property
+    def key(self) -> str:
+        """The same for one cause in two rounds. The names of a script's files may have a step or a rank."""
+        return f"{self.doubt.value}:{re.sub(r'[0-9]+', '', self.file)}"
+
+
+class Outcome(Enum):
+    TRAINS_ON = auto()
+    STEPS_ASIDE = auto()
+    ENDS_LATE = auto()
+    ENDS_AGAIN = auto()
 
 
 @dataclass(frozen=True)
@@ -52,59 +83,89 @@ class Facts:
     changed_at_top: str = ""  # the same for the lines of an epoch that a resume runs again
     changed_later: str = ""  # the same for a later training of the script, or the lines before that one
     read_too_new: str = ""  # a file that a repeated step reads, and that an earlier round has written after that step
+    read_late: str = ""  # the same after the repeated steps
+    read_emptied: str = ""  # a log that lacks rows since a restart
+    read_repeated: str = ""  # a log to which the repeated steps have appended their rows twice
     renamed: Compared = field(default_factory=Compared)  # a file of the training, and the name that the set-up gives it
+    uncopied: str = ""  # why a new output folder lacks files of the training
     other_subset: str = ""  # the variable of one with other members, in a script that has loaded no checkpoint
+    difference: str = ""  # a sentence about a repeated step, or about its data
     has_ended: bool = False  # the training had finished, and only repeats its last steps
-    has_other_batch: bool = False  # in such a step
-    is_seeded: bool = False
     epoch_item: Compared = field(default_factory=Compared)
     place: Compared = field(default_factory=Compared)  # of a trainer in its data
     is_alike: bool = True  # it has the size, the settings and the data of the saved step
 
 
 def decide(facts: Facts) -> Reason | None:
-    """Return why the job steps aside. None: these facts let it resume.
+    """Return why the job must not resume. None: these facts let it.
 
-    Rule "Step aside": A training resumes only if the script has left its files and its data as the saved step has had
-    them. Otherwise the workers end before they do harm, and the whole script runs without any earlier rescue.
+    Rule "Step aside": A training resumes only if its files, its data and its repeated steps are as the saved step has
+    had them. Otherwise the workers end before they do harm, and the whole script runs without any earlier rescue.
     Why: Scripts that look the same need opposite repairs, and a start from the first line is what torchrun does.
     Checked in tests/rescue/unit/worker/test_contract.py.
     """
-    return _about_files(facts) or _about_data(facts)
+    return _about_losses(facts) or _about_reads(facts) or _about_data(facts)
 
 
-def _about_files(facts: Facts) -> Reason | None:
-    if facts.changed_by_set_up:
-        cause = f"the script changes {facts.changed_by_set_up} before a training that has written this file"
-        return Reason(cause, OWN_PATH)
-    if facts.changed_before:
-        return Reason(f"an earlier start has changed {facts.changed_before}, which the training wrote", PUT_BACK)
-    if facts.changed_at_top:
-        cause = f"the top of an epoch changes {facts.changed_at_top}, and would do so with later weights"
-        return Reason(cause, AT_THE_END)
-    if facts.changed_later and facts.has_ended:
-        return Reason(f"the script has changed {facts.changed_later} after the training that wrote it", OWN_FOLDER)
-    if facts.read_too_new:
-        cause = f"a repeated step reads {facts.read_too_new}, which an earlier round has written after the saved step"
-        return Reason(cause, OWN_VERSION)
+def outcome(reason: Reason, *, is_inexact: bool, has_checkpoint: bool, earlier: Container[str] = ()) -> Outcome:
+    """Return what follows from a reason. `earlier` has the keys of those for which the job has stepped aside.
+
+    Rule "No way out": The job ends in place of stepping aside if a plain start would meet the same wrong file, or if
+    it would begin at its first step for the second time.
+    Why: The first would succeed with a wrong result, and the second would repeat all steps after each failure.
+    Checked in tests/rescue/unit/worker/test_contract.py.
+    """
+    if is_inexact and reason.doubt not in (Doubt.LOST_FILE, Doubt.POSITION):
+        return Outcome.TRAINS_ON
+    if reason.doubt is Doubt.REPEATED_ROWS or (reason.doubt is Doubt.LATE_READ and has_checkpoint):
+        return Outcome.ENDS_LATE
+    return Outcome.ENDS_AGAIN if reason.key in earlier and not has_checkpoint else Outcome.STEPS_ASIDE
+
+
+def _about_losses(facts: Facts) -> Reason | None:
+    lost = partial(Reason, Doubt.LOST_FILE)
+    if file := facts.changed_by_set_up:
+        return lost(f"the script changes {file} before a training that has written this file", OWN_PATH, file)
+    if file := facts.changed_before:
+        return lost(f"an earlier start has changed {file}, which the training wrote", PUT_BACK, file)
+    if file := facts.changed_at_top:
+        return lost(f"the top of an epoch changes {file}, and would do so again in its middle", AT_THE_END, file)
+    if (file := facts.changed_later) and facts.has_ended:
+        return lost(f"the script has changed {file} after the training that wrote it", OWN_FOLDER, file)
     if facts.renamed.differs:
         cause = f"the training has written {facts.renamed.saved}, which the script now calls {facts.renamed.present}"
-        return Reason(cause, SAME_NAME)
+        return lost(cause, SAME_NAME, facts.renamed.saved)
+    if facts.uncopied:
+        return lost(f"the new output folder lacks files of the training: {facts.uncopied}", SAME_FOLDER)
+    return None
+
+
+def _about_reads(facts: Facts) -> Reason | None:
+    too_new = "which an earlier round has written after the saved step"
+    if file := facts.read_too_new:
+        return Reason(Doubt.EARLY_READ, f"a repeated step reads {file}, {too_new}", OWN_VERSION, file)
+    if file := facts.read_late:
+        return Reason(Doubt.LATE_READ, f"the script reads {file}, {too_new}", OWN_VERSION, file)
+    if file := facts.read_emptied:
+        return Reason(Doubt.LATE_READ, f"the script reads {file}, whose rows a restart has changed", IN_VARIABLE, file)
+    if file := facts.read_repeated:
+        return Reason(Doubt.REPEATED_ROWS, f"the script reads {file}, which has some rows twice", IN_VARIABLE, file)
     return None
 
 
 def _about_data(facts: Facts) -> Reason | None:
     if facts.other_subset:
-        return Reason(f"the script has split its data again, and `{facts.other_subset}` has other rows", SEED_SPLIT)
+        cause = f"the script has split its data again, and `{facts.other_subset}` has other rows"
+        return Reason(Doubt.SPLIT, cause, f"Give the split a seed. {SEED}")
     if facts.epoch_item.differs:
         cause = f"the epoch to resume was {facts.epoch_item.saved}, and is now {facts.epoch_item.present}"
-        return Reason(cause, SAME_ITEMS)
-    if facts.has_other_batch and facts.has_ended and facts.is_seeded and facts.is_alike:
-        return Reason("this training looks like a finished one, but has another batch", SAME_DATA)
+        return Reason(Doubt.POSITION, cause, SAME_ITEMS)
     if facts.place.differs and facts.is_alike:
         cause = f"the trainer has come back to {facts.place.present}, and not to {facts.place.saved}"
-        return Reason(cause, OWN_CHECKPOINTS)
-    return None
+        return Reason(Doubt.POSITION, cause, OWN_CHECKPOINTS)
+    if facts.difference and facts.has_ended:  # it may be another training, so no option lets it take those weights
+        return Reason(Doubt.POSITION, "this training looks like a finished one, but has another batch", SAME_DATA)
+    return Reason(Doubt.STEP, facts.difference, SEED) if facts.difference else None
 
 
 def first_changed(files: Iterable[str], changed: Container[str]) -> str:

@@ -6,7 +6,6 @@ import os
 import re
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from rdzv.rescue.storage.places import moves
@@ -18,11 +17,11 @@ from rdzv.rescue.worker.process import file_events, file_names, new_folder, set_
 from rdzv.rescue.worker.process.file_events import Event, real_path
 from rdzv.rescue.worker.process.later_files import Suspects
 from rdzv.rescue.worker.process.new_folder import Move
-from rdzv.rescue.worker.process.written_files import Head, Written, stamp_of
+from rdzv.rescue.worker.process.written_files import Head, Written, checksum_of, stamp_of
 from rdzv.rescue.worker.resumption import Resumption
-from rdzv.rescue.worker.script_files import ScriptFiles, write_later
+from rdzv.rescue.worker.script_files import ScriptFiles
 from rdzv.rescue.worker.setups import Setup
-from rdzv.rescue.worker.stepping_aside import shown
+from rdzv.rescue.worker.stepping_aside import shown, write_record
 from rdzv.state import exchange, meanwhile, values
 from rdzv.state.exchange import Exchange
 
@@ -33,12 +32,14 @@ LOST = "the training has written {} before its saved step, and the folder of tha
 
 class _OfRank(NamedTuple):
     files: list[str]
+    logs: list[str]  # to copy
     changed: list[str]  # by its set-up
     moves: list[Move]
     made: list[Move]  # those to a folder that its set-up has made
-    replaced: dict[str, int]  # see `Suspects` for these three
+    replaced: dict[str, int]  # see `Suspects` for these four
     added: dict[str, int]
     emptied: list[str]
+    repeated: list[str]
 
 
 class FileCheck:
@@ -53,6 +54,7 @@ class FileCheck:
         self._spans = (chosen.record or {}).get("spans", [])[:-1]  # those of the earlier rounds
         self._has_record = True
         self._moves: list[Move] = []
+        self._rewritten: set[str] = set()  # by the top of the resumed epoch
         relocated = partial(moves.relocated, former=chosen.former_folders, new=moves.place_of(self._folder.stem))
         self._relocated = relocated
         head, saved = files.written.saved()
@@ -61,18 +63,15 @@ class FileCheck:
         files.written.head = files.written.head._replace(taken=self._head.taken)
         files.written.begin(self._saved)
 
-    def check_set_up(self, setup: Setup, *, has_checkpoint: bool) -> None:
-        """Return only if the script has left the files alone so far. All ranks call this. Raises Refused.
-
-        `has_checkpoint`: the script has loaded one of its own.
-        """
+    def check_set_up(self, setup: Setup) -> None:
+        """Return only if the script has left the files alone so far. All ranks call this. Raises Refused."""
         saved = self._resumption.step
         assert saved is not None
         has_ended = self._resumption.chosen.has_ended
         record = self._folder.read(".later")
         later = record if has_ended else {}
         changed_later = later.get("changed") or shared_paths.shared_path(later) or self._taken_from_repeated()
-        self._require_unchanged(self._saved, self._files.of_set_up)
+        self._require_unchanged(self._needed(), self._files.of_set_up)
         stamps = record.get("stamps", {})
         before = next((path for path in stamps if path in self._saved and stamp_of(path) == stamps[path]), "")
         self._require(Facts(changed_later=changed_later, has_ended=True, changed_before=shown(before)))
@@ -82,14 +81,10 @@ class FileCheck:
             shared_paths.guard_loads(later, self._require)
         own = self._files.later.resume(saved.step, self._saved, self._relocated)
         if saved.is_final:  # a trainer repeats nothing then
-            own = Suspects({}, {}, own.emptied)
-        if self._spans:
-            emptied = filterfalse(self._files.is_ours, set_up.of_process.emptied_since(self._spans[0][0]))
-            own = own._replace(emptied=_newest([*own.emptied, *emptied]))
-        self._require_same_names(has_checkpoint=has_checkpoint)
+            own = own._replace(replaced={}, added={})
         self._moves, suspects = self._agree(setup, own)
         targets = new_folder.targets_of(self._saved, self._moves)
-        if lost := contract.first_changed(self._saved.keys() - targets.keys(), set_up.of_process.new_folders):
+        if lost := contract.first_changed(set(self._whole()) - targets.keys(), set_up.of_process.new_folders):
             watch.print_once(self._folder, LOST.format(shown(lost)))
         self._saved = {targets.get(path, path): written for path, written in self._saved.items()}
         self._files.written.begin(self._saved)
@@ -97,6 +92,7 @@ class FileCheck:
         for target in targets.values():
             later_files.names |= file_names.used_in(target, self._files.texts)
         later_files.guard(suspects, targets, self._require)
+        self._require_same_names(targets.values())
 
     def first_path(self, path: str) -> str:
         """Return the path that a file has had in the output folder of the saved step."""
@@ -106,8 +102,15 @@ class FileCheck:
         return new_folder.targets_of([real], [Move(new, old) for old, new in self._moves]).get(real, path)
 
     def guard_top(self) -> None:
-        """Step aside before the repeated lines of an epoch change a file. `file_events.stop` ends that."""
+        """Step aside if the repeated lines of an epoch change a file, until `end_top`."""
         file_events.listen(self._before_event)
+
+    def end_top(self) -> None:
+        """Return only if those lines have written the same bytes as before."""
+        file_events.stop()
+        while self._rewritten:
+            if not self._has_same_bytes(path := self._rewritten.pop()):
+                self._require(Facts(changed_at_top=shown(path)))
 
     def has_saved(self, file: str | os.PathLike[str], epoch: int | None) -> bool:
         """Return whether these lines have saved this file before, and it is unchanged. This may step aside."""
@@ -123,12 +126,28 @@ class FileCheck:
     def _before_event(self, event: Event, path: str) -> None:
         if event in (Event.OVERWRITES, Event.REMOVES):
             changed = real_path(path, follows_link=event is Event.OVERWRITES)
-            self._require(Facts(changed_at_top=shown(contract.first_changed(self._saved, {changed}))))
+            if changed in self._saved and self._saved[changed].checksum is not None:
+                self._rewritten.add(changed)
+            else:
+                self._require(Facts(changed_at_top=shown(contract.first_changed(self._needed(), {changed}))))
+
+    def _whole(self) -> list[str]:
+        return [path for path, written in self._saved.items() if written.log_bytes is None]
+
+    def _needed(self) -> list[str]:
+        """Return the files that a restart must not change. A log that only the set-up opens counts if it is read."""
+        return [path for path, written in self._saved.items() if written.stamp is not None]
+
+    def _has_same_bytes(self, path: str, copy: str = "") -> bool:
+        checksum = self._saved[path].checksum if path in self._saved else None
+        return checksum is not None and checksum == checksum_of(copy or path)
 
     def _require_unchanged(self, files: Collection[str], by_set_up: Collection[str]) -> None:
         """The change has happened already. If the job ends here, a corrected script must not resume with it."""
-        if changed := [file for file in files if contract.first_changed([file], by_set_up)]:
-            write_later(self._folder, self._folder.read(".later") | {"stamps": {it: stamp_of(it) for it in changed}})
+        touched = (file for file in files if contract.first_changed([file], by_set_up))
+        if changed := [file for file in touched if not self._has_same_bytes(file)]:
+            stamps = {file: stamp_of(file) for file in changed}
+            write_record(self._folder.stem, ".later", self._folder.read(".later") | {"stamps": stamps})
             self._require(Facts(changed_by_set_up=shown(changed[0])))
 
     def _taken_from_repeated(self) -> str:
@@ -157,30 +176,39 @@ class FileCheck:
 
         ranks = Exchange()
         own_moves, made = self._moves_of_rank(setup)
-        own = _OfRank(_newest(self._saved), _newest(self._files.of_set_up), own_moves, made, *suspects[:])
+        logs = [path for path, it in self._saved.items() if it.log_bytes is not None and not it.is_of_logger]
+        own_files = [path for path in self._whole() if path not in self._files.of_set_up]  # the others are checked
+        own = _OfRank(_newest(own_files), _newest(logs), _newest(self._files.of_set_up), own_moves, made, *suspects[:])
         ranks.judged(own, collect)
-        files = sorted({file for row in rows for file in row.files}.union(self._saved if exchange.rank() == 0 else ()))
+        files = sorted({file for row in rows for file in row.files}.union(own_files if exchange.rank() == 0 else ()))
+        logs = sorted({log for row in rows for log in row.logs})
         found = sorted({Move(*move) for row in rows for move in row.moves})
         targets = new_folder.targets_of(files, found)
         changed = {path for row in rows for path in row.changed}
-        self._require_unchanged([*files, *targets.values()], changed)
+        files = [file for file in files if not (file in targets and self._has_same_bytes(file, targets[file]))]
+        self._require_unchanged([*files, *new_folder.targets_of(files, found).values()], changed)
         whole = {Move(*move) for row in rows for move in row.made}
         has_spans = setup.has_files and bool(self._spans)  # without them, the time of a file shows nothing
         if self._files.is_loop and has_spans:
-            whole.update(move for file in targets for move in new_folder.move_of(file, found))
+            whole.update(move for file in (*targets, *logs) for move in new_folder.move_of(file, found))
         spans = self._spans if has_spans else [[0]]
         with meanwhile.voting(ranks.any):
-            brought = folder_change.bring(files, found, sorted(whole), spans, self._is_in_state)
+            brought = folder_change.bring(files, logs, found, sorted(whole), spans, self._is_in_state)
+        self._require(Facts(uncopied=brought.problem))
         if not setup.has_files and self._files.is_loop and exchange.rank() == 0:
             self._name_old_folder(setup, found)
 
         def present(path: str) -> str:
             return new_folder.targets_of([path], brought.moves).get(path, path)
 
+        repeated = {path for row in rows for path in row.repeated}
+        moved_logs = new_folder.targets_of(repeated, brought.moves)  # a plain start would make another folder
+        emptied = {present(path) for row in rows for path in row.emptied}
         of_all = Suspects(
             replaced={present(path): step for row in rows for path, step in row.replaced.items()},
             added={present(path): step for row in rows for path, step in row.added.items()},
-            emptied=_newest({*brought.shortened, *(present(path) for row in rows for path in row.emptied)}),
+            emptied=_newest({*brought.shortened, *moved_logs.values(), *emptied}),
+            repeated=_newest(repeated - moved_logs.keys()),
         )
         moved, shared = ranks.of_rank_0((brought.moves, of_all[:]))
         return [Move(*move) for move in moved], Suspects(*shared)
@@ -193,15 +221,18 @@ class FileCheck:
                 why = "the old folder is gone" if found else "the set-up has not made the new folder"
                 folder_change.name_folders(*move, f", without its files: {why}")
 
-    def _require_same_names(self, *, has_checkpoint: bool) -> None:
-        """Step aside if a file has another name now. Name a folder that has one, unless its files have been copied."""
+    def _require_same_names(self, copied: Collection[str]) -> None:
+        """Step aside if a file has another path now, and no copy there. A log with a new path counts if it is read."""
         files = self._files
-        for old, new in file_names.renamed(self._saved, files.later.names, files.texts, has_checkpoint=has_checkpoint):
-            if os.path.basename(old) != os.path.basename(new):
-                self._require(Facts(renamed=Compared(shown(old), shown(new))))
-            elif files.is_loop and not new_folder.moves_between(self._head, files.written.head):
-                why = ", without its files: the set-up has not made the new folder"
-                folder_change.name_folders(os.path.dirname(old), os.path.dirname(new), why)
+        changed = file_names.changed(files.later.names, files.texts, has_checkpoint=self._resumption.has_checkpoint)
+        for old, new in file_names.renamed(sorted(set(self._whole()).difference(copied)), changed):
+            self._require(Facts(renamed=Compared(shown(old), shown(new))))
+        for log in self._saved.keys() - set(copied):
+            for old, new in changed.items():
+                if old in log and new not in log:
+                    files.later.note_emptied(new.join(log.rsplit(old, 1)))
+        if not files.is_loop:
+            files.new_places = [os.path.join(move.new, "") for move in self._moves]
 
     def _is_in_state(self, folder: str) -> bool:
         """Return whether a restored value names this folder, or that of a still earlier start, with other digits."""

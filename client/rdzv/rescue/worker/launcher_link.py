@@ -153,6 +153,10 @@ def refuse(why: str) -> NoReturn:
     """End the job with exit code 2, because its named rescue cannot be exported or cannot get the new settings."""
     option = "--rescue-export" if _of_job("export") else "--rescue-settings=new"
     send(messages.Refuses(f"{option}: {why}"))
+    wait_for_stop()
+
+
+def wait_for_stop() -> NoReturn:
     while True:  # a script could catch any exception, and train
         threading.Event().wait()
 

@@ -90,6 +90,13 @@ class Diverged(Message):
 
 
 @dataclass(frozen=True)
+class InDoubt(Message):
+    """Neither a resume nor a plain start would help. The worker waits to be stopped."""
+
+    why: str
+
+
+@dataclass(frozen=True)
 class Checked(Message):
     """The worker has compared its repeated steps with their records."""
 
@@ -99,7 +106,7 @@ class Checked(Message):
 
 @dataclass(frozen=True)
 class Differs(Message):
-    """The alert about a repeated step that differs from its record."""
+    """The alert about a doubt in spite of which `--rescue-inexact` trains on."""
 
     line: str
 
@@ -271,6 +278,7 @@ _FORMS: dict[type[Message], _Form] = {
     Unfit: _Form("unfit", text="why"),
     Unread: _Form("unread", text="why"),
     Diverged: _Form("diverged", text="why"),
+    InDoubt: _Form("in doubt", text="why"),
     Checked: _Form("checked", number="extent", text="line"),
     Differs: _Form("differs", text="line"),
     Probed: _Form("probed"),

@@ -10,7 +10,7 @@ from torch.nn import Module
 
 from rdzv.api import worker
 from rdzv.rescue.observer import LeftOut, script_values
-from rdzv.rescue.worker import job, launcher_link, messages, rehearsal, resuming
+from rdzv.rescue.worker import job, launcher_link, rehearsal, resuming
 from rdzv.rescue.worker.capture.training_state import TrainingState
 from rdzv.rescue.worker.check import inputs, left_out, records
 from rdzv.rescue.worker.check.differences import Difference, Part
@@ -21,7 +21,7 @@ from rdzv.rescue.worker.guards.non_finite import is_retry
 from rdzv.rescue.worker.identity import fingerprints, splits
 from rdzv.rescue.worker.identity.record import Record
 from rdzv.rescue.worker.process import parameters, watch
-from rdzv.rescue.worker.resumption import Resumption, go_back
+from rdzv.rescue.worker.resumption import Resumption
 from rdzv.state import exchange, generators
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
@@ -33,12 +33,11 @@ NEW_SPLIT = "a restart has other rows, and --rescue will step aside unless the s
 class ResumeCheck:
     """Follows one training of one rank. Its `Run` gives `steps` all that a step does."""
 
-    def __init__(self, resumption: Resumption, processes: ProcessStates, *, is_loop: bool) -> None:
+    def __init__(self, resumption: Resumption, processes: ProcessStates) -> None:
         self.steps = StepCheck(self._on_difference)
         self.left_out = left_out.LeftOutValues()
         self._resumption = resumption
         self._processes = processes
-        self._is_loop = is_loop
         self.changed = inputs.Changed()  # since the last round
 
     def begin(self, ranks: Exchange) -> None:
@@ -64,13 +63,18 @@ class ResumeCheck:
                 )
         self.steps.begin(training, earlier, origin, is_retry=is_retry())
 
-    def compare_inputs(self, ranks: Exchange, record: Record, lengths: Mapping[str, int]) -> None:
-        """Name the code and the data that have changed since the last round. All ranks call this."""
-        changed = inputs.compare(record, lengths)
-        if self._resumption.step is None:  # a script may cut its data at its own checkpoint
+    def compare_inputs(self, ranks: Exchange, record: Record, lengths: Mapping[str, int], stop: int | None) -> None:
+        """Name the code and the data that have changed since the last round. All ranks call this, and may step aside.
+
+        `stop`: the end of a loop's range. A later job may have other lengths, and a checkpoint may shorten them.
+        """
+        changed = inputs.compare(record, lengths, stop)
+        if (saved := self._resumption.step) is None:
             changed = changed._replace(data="")
         else:
             self.changed = inputs.Changed(*ranks.of_rank_0(tuple(changed)))
+            if self.changed.data and saved.is_of_this_job and not self._resumption.has_checkpoint:
+                self._resumption.doubt(f"since the last round, {self.changed.data}")
         if any(changed):
             launcher_link.say_once(f"since the last round, {', and '.join(filter(None, changed))}")
 
@@ -106,7 +110,7 @@ class ResumeCheck:
         settings = fingerprints.settings_of(getattr(state.objects.optimizers[0], "defaults", {}))
         saved = set() if self._resumption.step is None else self._resumption.step.names()
         if names := [name for name, it in frozen.items() if before.get(name, it) != it and name not in saved]:
-            launcher_link.log_on_rank_0(
+            self._resumption.doubt(
                 f"the frozen weights {listed(names)} differ from those of the last round. No rescue or checkpoint has "
                 "them: set a seed before the script makes them"
             )
@@ -124,25 +128,26 @@ class ResumeCheck:
         if parameters.REPLACED in (self.left_out.stored() or {}).values() and parameters.is_split(state.graph):
             self._on_difference(Difference(Part.COMPUTATION, "an optimizer has lost a parameter of the model"))
 
-    def note_other_batch(self) -> None:
-        """A repeated step of the same size has got another batch. This may step aside."""
-        resumption = self._resumption
-        has_ended = resumption.chosen.has_ended
-        resumption.require(Facts(has_other_batch=True, has_ended=has_ended, is_seeded=resumption.is_seeded))
+    def note_other_batch(self, step: int) -> None:
+        """Step aside if a loop's first batch is not that of its saved step, and no record gives the details."""
+        chosen = self._resumption.chosen
+        self._require_same_training()
+        if not self.steps.expects_batch(step) and not chosen.is_changed and self._resumption.has_same_size:
+            self._on_difference(Difference(Part.BATCH, f"step {step} on rank {exchange.rank()} has another batch"))
+
+    def _require_same_training(self) -> None:
+        """Call this for another batch."""
+        if self._resumption.chosen.has_ended and self._resumption.is_seeded:
+            self._resumption.require(Facts(difference=Part.BATCH.value, has_ended=True))
 
     def _on_difference(self, difference: Difference) -> None:
-        """Never returns if the job steps aside, or goes back to its last checkpoint."""
-        if difference.part in (Part.POSITION, Part.BATCH):
-            self.note_other_batch()
+        """Return only if the job trains on."""
+        if difference.part is Part.BATCH:
+            self._require_same_training()
         self.left_out.note(self._processes.left_out())
         other_inputs = ", and ".join(filter(None, self.changed))
         text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed, other_inputs=other_inputs)
-        is_explained = self.left_out.has_changed and not difference.may_be_rounding
-        # The sources of a loop check their own positions; see rdzv.rescue.worker.data.way_back.
-        is_misplaced = difference.part is Part.POSITION and not difference.may_be_chance and not self._is_loop
-        if (is_explained or is_misplaced) and self._resumption.may_go_back():
-            go_back(text)
-        launcher_link.send(messages.Differs(text))
+        self._resumption.require(Facts(difference=text))
 
 
 def _members_of(data: object) -> dict[str, object]:

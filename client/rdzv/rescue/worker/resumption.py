@@ -33,12 +33,6 @@ OWN_ERROR = "its restore has failed by a bug of rendezvousd, and not of the scri
 _calls: Counter[str] = Counter()  # of this process, by the shapes of the model
 
 
-def go_back(why: str) -> None:
-    """End this worker. The launchers set the saved step aside, and the next round starts without it."""
-    launcher_link.send(messages.Unfit("its resume differs"))
-    launcher_link.end_worker(f"{why}. The job goes back to its checkpoint; --rescue-inexact would train on")
-
-
 class Resumption:
     """All ranks call `name` and `choose`, and then `end` after the restore, or `forget` in its place."""
 
@@ -49,8 +43,11 @@ class Resumption:
         self.source: branching.Source | None = None  # the same
         self.inherited_step: int | None = None  # from which it continues the unfinished training of another job
         self.is_seeded = False
+        self.has_checkpoint = False  # the script has chosen or loaded one
+        self.has_same_size = False  # it takes a saved step, and has the size of that
         self._may_be_set_aside = False
         self._number = 0  # of the step
+        self._call = ""
 
     def name(self, description: Description, request: resuming.Request) -> None:
         """Take the fingerprints of the training, and add its names to the request. It makes no collective."""
@@ -58,6 +55,7 @@ class Resumption:
         shapes = fingerprints.shapes_of(description.model)
         kind = fingerprints.digest(shapes)
         _calls[kind] += 1
+        self._call = f"{kind}-{_calls[kind]}"
         self._request = replace(
             request,
             output=output,
@@ -76,6 +74,7 @@ class Resumption:
         self.is_seeded = bool(fingerprints.of_seed())
         self.step = self._step_of_choice()
         self._number = 0 if self.step is None else self.step.step
+        self.has_same_size = self.step is not None and self.step.size == exchange.size()
         self._report(request.path)
 
     def attachments(self) -> Attachments:
@@ -94,10 +93,21 @@ class Resumption:
 
     def require(self, facts: Facts) -> None:
         """Return only if these facts let the training resume."""
-        stepping_aside.require(facts, self.folder.stem, self._number)
+        resumed = stepping_aside.Resumed(self.folder.stem, self._number, self._call, self.has_checkpoint)
+        stepping_aside.require(facts, resumed)
 
-    def may_go_back(self) -> bool:
-        return self._may_be_set_aside and not job.present().is_inexact
+    def doubt(self, text: str) -> None:
+        """Step aside for this sentence. Only print it after a resize, or if the script's own checkpoint counts."""
+        if self.has_same_size:
+            self.require(Facts(difference=text))
+        else:
+            launcher_link.log_on_rank_0(text)
+
+    def require_sound_checkpoint(self) -> None:
+        """Return unless this new training begins at a checkpoint of one from which the job has stepped aside late."""
+        is_new = len((self.chosen.record or {}).get("spans", ())) == 1
+        if is_new and self.has_checkpoint and not self.folder.is_away:
+            stepping_aside.refuse_checkpoint(self._call)
 
     @contextmanager
     def restoring(self, *, refuses: bool) -> Iterator[None]:
@@ -127,6 +137,7 @@ class Resumption:
     def forget(self) -> None:
         """The script's own checkpoint counts instead."""
         self.step = None
+        self.has_same_size = False
 
     def _step_of_choice(self) -> ResumedStep | None:
         chosen = self.chosen

@@ -21,10 +21,13 @@ from rdzv.compat.swallowed import suppress
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue.observer import GraphPart, spelled
+from rdzv.rescue.storage import posting
 from rdzv.rescue.storage.core.manifest import NAMES
 from rdzv.rescue.storage.core.recognition import SHARDED
 from rdzv.rescue.storage.core.retention import SPARE_BYTES
 from rdzv.rescue.storage.core.settings import ACCUMULATION, Change
+from rdzv.rescue.storage.errands import GiveUp
+from rdzv.rescue.storage.mover_calls import key_of
 from rdzv.rescue.storage.places import slots
 from rdzv.rescue.storage.places.files import Files
 from rdzv.rescue.storage.places.folder import NO_PLACE
@@ -110,9 +113,9 @@ class Run:
         self.length: int | None = None  # the end of a loop's range
         self.data_lengths: dict[str, int] = {}  # the samples of each data set, on rank 0
         self.problem = ""  # an obstacle of this rank, which the next exchange reports to all
+        self.is_off = False  # it has printed that it cannot save this training
         self.model = Module()  # until `resume`
         self._data: object = None  # of its `Description`, from `resume` until `begin`
-        self._has_checkpoint = False  # the script has chosen or loaded one
         self._bugs = start_errors.Start()
         self._adapter = adapter
         self._job = job.present()
@@ -152,7 +155,7 @@ class Run:
         self._has_saved_stop = False
 
         # A resume:
-        self.resume_check = ResumeCheck(self.resumption, self._processes, is_loop=self._is_loop)
+        self.resume_check = ResumeCheck(self.resumption, self._processes)
         self.check = self.resume_check.steps
         self.left_out = self.resume_check.left_out
         self.file_check: file_check.FileCheck | None = None
@@ -189,7 +192,7 @@ class Run:
             self.problem = problem
             return asked
         self._data = description.data
-        self._has_checkpoint = asked is not None
+        self.resumption.has_checkpoint = asked is not None
         self.resumption.choose(self._ranks)
         if not self._is_loop:  # the checkpoint of a loop's script may yet win
             self.resumption.confirm()
@@ -208,7 +211,7 @@ class Run:
             self.data_lengths = fingerprints.lengths_of(description.data)
         self.record.update()  # the mover repeats a write that has failed
         reporting.note_unsaved_steps(0 if self.resumed is None else self.resumed.unsaved_steps)
-        has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
+        has_its_size = self.resumption.has_same_size  # or the batches are others
         has_its_size &= all(change.name != ACCUMULATION for change in self.changes or ())
         self._processes.begin(self.resumed.row.drawn if self.resumed and has_its_size else None)
         if chosen.estimates and description.put_estimates is not None:
@@ -238,7 +241,7 @@ class Run:
         check = self.file_check = file_check.FileCheck(self.resumption, files)
         if self.resumed is not None and not self._job.export:
             with self.restoring():
-                check.check_set_up(self._setup, has_checkpoint=self._has_checkpoint)
+                check.check_set_up(self._setup)
         files.follow(hooks, stack)
         stack.callback(lambda: self.record.end_span())
         moment = step if loop is None else loop.moment
@@ -249,6 +252,7 @@ class Run:
         self.iterators, self._gpu = Iterators(self.folder, resumes=self.resumed is not None), Gpu()
         self.contents.size = exchange.size()
         data, self._data = self._data, None
+        self.resumption.require_sound_checkpoint()
         with self.disabling_on_error():
             objects = self._adapter.objects()
             if self.resumption.chosen.folder is None:
@@ -277,8 +281,10 @@ class Run:
                     raise
             launcher_link.name_obstacle(str(why))
             self._processes.close()
+            self.is_off = True
+            self.record.update(checkpoints=[])
             return
-        continues_unasked = self._has_earlier_state() and not self._has_checkpoint
+        continues_unasked = self._has_earlier_state() and not self.resumption.has_checkpoint
         with self.starting():
             self.resume_check.compare_splits(Exchange(), self.record, data, continues_unasked=continues_unasked)
             self._compare_with_last_round(objects)
@@ -289,7 +295,8 @@ class Run:
 
     def _has_earlier_state(self) -> bool:
         """Return whether it gets a saved step, or a checkpoint that only the rescue has chosen."""
-        return self.resumed is not None or (self.resumption.chosen.checkpoint is not None and not self._has_checkpoint)
+        is_given = self.resumption.chosen.checkpoint is not None and not self.resumption.has_checkpoint
+        return self.resumed is not None or is_given
 
     def end_start(self) -> bool:
         """Turn the rescue off if `starting` has caught an error on any rank. Return whether it is on. All ranks call
@@ -299,14 +306,31 @@ class Run:
         return self.is_armed
 
     def _give_up(self, why: str) -> None:
-        assert self.store is not None
-        self.store.give_up(why)
+        if self.store is not None and self.store.is_armed:
+            self.store.give_up(why)
+
+    def _switch_off(self) -> None:
+        """Leave the next round nothing to resume from.
+
+        Rule "Off is off": From the line that it cannot save a training on, `--rescue` gives that training no state.
+        Why: Earlier steps would soon be older than the script's checkpoint, and the script may be unable to load that.
+        Checked in tests/rescue/unit/worker/test_doubts.py.
+        """
+        self.is_off = True
+        self.record.update(is_refused=True, checkpoints=[])
+        with suppress(OSError):
+            for slot in slots.of_this_worker():
+                shard = slot.label()
+                if shard is None or key_of(shard.training) not in self._start.later.keys:
+                    slot.free()
+        if self.record.is_kept:
+            posting.post(GiveUp(os.fsencode(self.folder.stem), ".pt"))
 
     def _compare_with_last_round(self, objects: Objects) -> None:
         if self.resumed is None or self.is_branching:
             new_settings.record_given(self.record, objects.optimizers, self.length)
         self._new_settings.read(objects.optimizers, self.resumption.source, self.length)
-        self.resume_check.compare_inputs(self._ranks, self.record, self.data_lengths)
+        self.resume_check.compare_inputs(self._ranks, self.record, self.data_lengths, self.length)
         self.resume_check.begin(self._ranks)
         self.resume_check.name_unread_generators(self.model)
         if not self.is_shared and self.resumed is None:
@@ -563,6 +587,7 @@ class Run:
     def _replace_store(self, make: Callable[[], Store]) -> None:
         old, self.store = self.store, make()
         self.store.compare_skipped = self._at_break
+        self.store.at_give_up = self._switch_off
         if old is not None:
             old.close()
 

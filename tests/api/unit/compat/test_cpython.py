@@ -283,8 +283,10 @@ def test_sums_of_two_variables_are_found():
     def train(args, start):
         for index in range(3):
             print(start + index, index + args.first, index + 1, start * index)
+            print(index + 1 + start, args["first"] - 1 + 2 * index, index - start)
 
-    assert list(bytecode.sums_in(train.__code__)) == [("start", "index"), ("index", "args.first")]
+    sums = [("start", "index"), ("index", "args.first"), ("index", "start"), ("args.first", "index")]
+    assert list(bytecode.sums_in(train.__code__)) == sums
 
 
 @pytest.mark.parametrize("lines", [1, 300])

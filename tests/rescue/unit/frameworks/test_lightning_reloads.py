@@ -277,7 +277,7 @@ def test_the_validation_gets_the_same_loaders(resumes_exactly, options):
 )
 def test_other_data_than_before_sends_the_job_back(job, make):
     job.fail(run := lambda at: train(make, at), 6)
-    assert "the result of train_dataloader()" in job.goes_back(run, None)
+    assert "the result of train_dataloader()" in job.steps_aside(run, None)
 
 
 @pytest.mark.slow

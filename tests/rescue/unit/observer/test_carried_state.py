@@ -282,7 +282,7 @@ def test_a_hook_that_a_step_has_removed_stays_removed(job, caplog):
 def test_a_rescue_is_not_used_without_a_hook_that_a_step_has_added(job, gradients, caplog, add, owner):
     job.fail(run := partial(with_late_hook, change=add), Script(("backward", 5)))
     assert [it.split("`")[1] for it in caplog.messages] == [owner]
-    assert f"The likely cause is `{owner}`" in job.goes_back(run, Script())
+    assert f"The likely cause is `{owner}`" in job.steps_aside(run, Script())
     run(third := Script())
     assert third.trained == list(range(6))
 

@@ -94,8 +94,7 @@ def test_the_next_round_opens_the_log_again_and_gets_all_other_flags(job, run, c
 def test_a_set_up_that_changes_the_training_is_caught_by_the_check(job, run, test, more):
     run = partial(run, code=f"if {test} {OPEN}; {more}\n{WRITE}")
     job.fail(run, Script(("backward", 4)))
-    run(Script())
-    assert re.search("The likely cause is (a set-up|.*is_set`)", job.said("differs")[0])
+    assert re.search("The likely cause is (a set-up|.*is_set`)", job.steps_aside(run, Script()))
 
 
 @pytest.mark.parametrize(

@@ -156,7 +156,7 @@ class Job:
         self.verdicts += self._messages()
         return [text for word, _, text in self.verdicts if word in words and text]
 
-    def goes_back(self, run, script, match="goes back to its checkpoint"):
+    def goes_back(self, run, script, match):
         """Run a round whose rescue does not fit, and set that aside as the launcher would. Return its last line."""
         with pytest.raises((SystemExit, RuntimeError), match=match) as end:
             exec("run(script)", {"run": run, "script": script})
@@ -183,6 +183,14 @@ class Job:
             disk.leave_aside(folder)
         set_up.of_process.changed.clear()
         return why.removeprefix(STEPPING_ASIDE)
+
+    def ends(self, run, script):
+        """Run a round that ends the job with 92, and return the cause."""
+        with pytest.raises(SystemExit, match="waits"):
+            exec("run(script)", {"run": run, "script": script})
+        (why,) = self.said("in doubt")
+        assert not self.said("unfit")
+        return why
 
     def fail(self, run, script):
         """Run a script until it breaks, and rescue it."""
@@ -258,6 +266,7 @@ def job(worker, monkeypatch, caplog):
     _use_steady_clock(monkeypatch)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
+    monkeypatch.setattr(launcher_link, "wait_for_stop", partial(sys.exit, "it waits"))
     opener = torch.serialization._open_zipfile_writer_file  # the launcher's hook
     monkeypatch.setattr(opener, "__init__", partialmethod(_with_event, opener.__init__))
     made = Job(worker.messages, monkeypatch, caplog)

@@ -3,6 +3,7 @@
 import dataclasses
 import os
 import shutil
+import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,7 @@ import safetensors.torch
 import torch
 
 import rdzv
-from rdzv.rescue.worker.contract import Compared, Facts, decide, first_changed
+from rdzv.rescue.worker.contract import Compared, Facts, Outcome, decide, first_changed, outcome
 from rdzv.rescue.worker.drivers.loop import epoch_items
 from rdzv.rescue.worker.process import written_files
 from tests.rescue.unit.worker.gaps import each_driver, loop, resumed_steps
@@ -35,16 +36,40 @@ OTHER = Compared("a", "b")
         (Facts(changed_later="best.pt"), False),
         (Facts(epoch_item=OTHER), True),
         (Facts(epoch_item=Compared("", "b")), False),
-        (Facts(has_other_batch=True, has_ended=True, is_seeded=True), True),
-        (Facts(has_other_batch=True, has_ended=True), False),
-        (Facts(has_other_batch=True, is_seeded=True), False),
-        (Facts(has_other_batch=True, has_ended=True, is_seeded=True, is_alike=False), False),
+        (Facts(difference="another loss"), True),
+        (Facts(read_late="best.pt"), True),
+        (Facts(uncopied="the disk is full"), True),
         (Facts(place=OTHER), True),
         (Facts(place=OTHER, is_alike=False), False),
     ],
 )
 def test_the_decision(facts, steps_aside):
     assert (decide(facts) is not None) == steps_aside
+
+
+@pytest.mark.parametrize(
+    ("facts", "usual", "with_checkpoint", "again", "inexact"),
+    [
+        (Facts(difference="another loss"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
+        (Facts(other_subset="held_out"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
+        (Facts(difference="the batch", has_ended=True), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "STEPS_ASIDE"),
+        (Facts(changed_by_set_up="best.pt"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "STEPS_ASIDE"),
+        (Facts(read_too_new="sum.pt"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
+        (Facts(read_emptied="rows.csv"), "STEPS_ASIDE", "ENDS_LATE", "ENDS_AGAIN", "TRAINS_ON"),
+        (Facts(read_repeated="rows.csv"), "ENDS_LATE", "ENDS_LATE", "ENDS_LATE", "TRAINS_ON"),
+    ],
+)
+def test_the_outcome(facts, usual, with_checkpoint, again, inexact):
+    reason = decide(facts)
+    assert outcome(reason, is_inexact=False, has_checkpoint=False, earlier=["another"]) is Outcome[usual]
+    assert outcome(reason, is_inexact=False, has_checkpoint=True, earlier=[reason.key]) is Outcome[with_checkpoint]
+    assert outcome(reason, is_inexact=False, has_checkpoint=False, earlier=[reason.key]) is Outcome[again]
+    assert outcome(reason, is_inexact=True, has_checkpoint=False) is Outcome[inexact]
+
+
+def test_the_files_of_two_epochs_are_one_cause():
+    first, second, other = (decide(Facts(changed_at_top=name)).key for name in ("e1.txt", "e12.txt", "best.txt"))
+    assert first == second != other
 
 
 @pytest.mark.parametrize(("changed", "found"), [("/run/best", "/run/best"), ("/run", "/run/best"), ("/ru", "")])
@@ -62,6 +87,12 @@ def save_by_copy(path):
     shutil.copy("last.pt", path)
 
 
+def save_by_temporary_file(path):
+    with tempfile.NamedTemporaryFile("w", dir=".", delete=False) as file:
+        file.write("1")
+    os.replace(file.name, path)
+
+
 def save_into_file(path):
     with Path(path).open("wb") as file:
         torch.save(1, file)
@@ -72,6 +103,8 @@ SAVES = {
     "open file": save_into_file,
     "rename": save_by_rename,
     "copy": save_by_copy,
+    "text": lambda path: Path(path).write_text("1"),
+    "temporary": save_by_temporary_file,
     "numpy": lambda path: np.save(path, [1]),
     "safetensors": lambda path: safetensors.torch.save_file({"one": torch.ones(1)}, path),
 }
@@ -128,15 +161,15 @@ def test_the_first_round_names_that_file(job, caplog, train):
     job.steps_aside(run, Script())
 
 
-def test_a_log_and_a_file_of_a_repeated_step_are_no_reason(job, caplog):
+def test_the_same_bytes_and_a_file_of_a_repeated_step_are_no_reason(job, caplog):
     def run(script):
-        Path("train.log").write_text("")
-        Path("late.pt").unlink(missing_ok=True)
+        Path("config.json").write_text("{}")
+        Path("late.npy").unlink(missing_ok=True)
 
         def write(script):
-            Path("train.log").write_text(str(script.state.step))
+            Path("config.json").write_text("{}")
             if script.state.step == 16:
-                np.save("late.pt", [1])
+                np.save("late.npy", [1])
 
         loop(script, write)
 
@@ -189,7 +222,7 @@ def test_another_change_at_the_top_ends_the_worker_before_the_call(job, caplog):
     job.fail(run, Script(("begin", 37)))
     assert "--rescue will step aside: the top of an epoch changes top0.pt" in caplog.text
     before = os.stat("top1.pt").st_ino
-    assert "the top of an epoch changes top1.pt" in job.steps_aside(run, Script())
+    assert "the top of an epoch changes part" in job.steps_aside(run, Script())
     assert os.stat("top1.pt").st_ino == before
 
 

@@ -14,6 +14,7 @@ WITH_FACTS = [
     messages.NotResumed("why"),
     messages.Unfit("why"),
     messages.Differs("line"),
+    messages.InDoubt("why"),
     messages.Probed(),
     messages.Armed(PATH),
     messages.Sharded(),

@@ -1,6 +1,7 @@
 """A script that makes another output folder in each start resumes there, with copies of its files."""
 
 import os
+import subprocess
 from itertools import count
 from pathlib import Path
 
@@ -95,9 +96,8 @@ def test_no_file_of_the_new_folder_is_replaced(job, alerts):
     Path("runs/2/best.pt").write_text("of another job")
     job.restart()
     job.fail(run, Script(("begin", 17)))
-    as_script(run)
+    assert job.steps_aside(run, Script()).endswith("runs/2/best.pt exists already")
     assert Path("runs/2/best.pt").read_text() == "of another job"
-    assert "best.pt exists already, and is kept" in alerts[0]
 
 
 def test_nothing_is_copied_without_room(job, alerts, monkeypatch):
@@ -107,9 +107,8 @@ def test_nothing_is_copied_without_room(job, alerts, monkeypatch):
     run = numbered(loop)
     job.fail(run, Script(("begin", 7)))
     monkeypatch.setattr(copies, "require_room", refuse)
-    as_script(run)
-    assert os.listdir("runs/2") == ["40.pt"]
-    assert alerts[0].endswith("without all its files: the disk is full")
+    assert job.steps_aside(run, Script()).endswith("lacks files of the training: the disk is full")
+    assert os.listdir("runs/2") == []
 
 
 @pytest.mark.parametrize("keeps_path", [False, True])
@@ -125,8 +124,7 @@ def test_a_loop_gets_all_files_that_its_training_has_written(job, alerts, keeps_
                 (folder / "best").mkdir()
                 (folder / "best/config.json").write_text("{}")
                 (folder / "link").symlink_to("best")
-                (folder / "older.txt").touch()
-                os.utime(folder / "older.txt", (0, 0))
+                subprocess.run(["touch", "-d", "@0", folder / "older.txt"], check=True)
                 script.model.best = str(folder / "best") if keeps_path else "best"
 
         loop(script, write)

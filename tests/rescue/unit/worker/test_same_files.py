@@ -1,9 +1,8 @@
-"""A resume has the split and the files of its saved step, or steps aside, or names what may differ."""
+"""A resume has the split and the files of its saved step, or steps aside."""
 
 import json
 import os
 from itertools import count
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -135,33 +134,14 @@ def test_other_times_of_files_are_no_reason(job):
     assert (np.load("sum.npy"), job.said("unfit", "alert")) == (2, [])
 
 
-def test_a_later_read_is_named(job):
+def test_a_later_read_steps_aside(job):
     def run(script):
         best = (3, 16) if script.breaks_at else ()
         loop(script, lambda script: script.state.step in best and np.save("best.npy", 1))
         np.load("best.npy")
 
     job.fail(run, Script(("begin", 18)))
-    as_script(run)
-    (line,) = job.said("unfit", "alert")
-    assert line.startswith("the result may differ: the script has read best.npy")
-
-
-@pytest.mark.parametrize(("name", "lines"), [("losses.csv", 1), ("settings.json", 0)])
-def test_the_read_of_an_emptied_log_is_named(job, name, lines):
-    def write_row(script):
-        with Path("losses.csv").open("a") as file:
-            print(script.state.step, file=file)
-
-    def run(script):
-        Path("losses.csv").write_text("step\n")
-        Path("settings.json").write_text("{}")
-        loop(script, write_row)
-        Path(name).read_text()
-
-    job.fail(run, Script(("begin", 18)))
-    as_script(run)
-    assert ["losses.csv, which has lost its earlier rows" in line for line in job.said("alert")] == [True] * lines
+    assert job.steps_aside(run, Script()).startswith("the script reads best.npy, which an earlier round has written")
 
 
 def test_another_name_of_a_file_steps_aside(job):

@@ -28,7 +28,7 @@ from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.rescue.frameworks.deepspeed import rescue as deepspeed
 from rdzv.rescue.frameworks.lightning import datamodule, live_modules
-from rdzv.rescue.frameworks.lightning.fetcher import CheckedFetcher, PeekingFetcher, can_read_again, is_state_ahead
+from rdzv.rescue.frameworks.lightning.fetcher import PeekingFetcher, is_state_ahead
 from rdzv.rescue.frameworks.lightning.pauses import Pauses
 from rdzv.rescue.frameworks.lightning.position import BeforeStep, LightningPosition
 from rdzv.rescue.frameworks.lightning.reloads import Reloads
@@ -197,7 +197,7 @@ class LightningAdapter:
         self._check = SanityChanges()
         self._validation = ValidationData(trainer)
         self._makes_loaders = False  # again, as an earlier round has
-        self._stream = CountedStream(trainer)
+        self._stream = CountedStream(trainer, self.run.loaders.doubt)
         self._gate: Sequence[int] = (1,)  # see `stopping.gate`
         self.run.before_counting(self._take_hooks_off)
         fetchers = importlib.import_module(f"{package}.loops.fetchers")
@@ -602,6 +602,8 @@ class LightningAdapter:
     def _advance(self, stock: Callable[..., None], fetcher: Any) -> None:
         """A batch begins, and is not yet read from its loader."""
         trainer = self._trainer
+        if self._leaves and self.run.is_off:  # no round would load the checkpoint of a stop
+            self._callback.checkpoint = None
         resumes = self._must_resume
         if resumes:
             self._resume()
@@ -625,9 +627,6 @@ class LightningAdapter:
             assert self.run.resumed is not None
             self._before_step = LightningPosition.of(self.run.resumed.position).before_step
             fetcher = PeekingFetcher(fetcher, self._before_step["loop"]["state_dict"].get("combined_loader", []))
-        elif self.run.counted_step is None and self.run.loaders.checks_position and can_read_again(trainer, fetcher):
-            index = self._epoch.batch_progress.current.ready
-            fetcher = CheckedFetcher(fetcher, partial(self.run.loaders.fetch, index=index), self._read_position)
         stock(fetcher)
 
     def _read_position(self) -> None:

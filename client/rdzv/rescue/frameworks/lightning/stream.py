@@ -15,7 +15,6 @@ from rdzv.compat import loader_private
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.rescue.frameworks.lightning.position import BeforeStep, StreamStart
-from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.data.draws import Draws
 from rdzv.state import generators
 
@@ -25,12 +24,14 @@ INEXACT = "{}, so this epoch may repeat or leave out some samples"
 class CountedStream:
     """Follows the training's data fetcher. It stands for that during a batch, if all its loaders only count."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, doubt: Callable[[str], None]) -> None:
+        self._doubt = doubt
         self.start: StreamStart | None = None  # of the present iteration. None: the loaders have real states
         self._trainer = trainer
         self._saved: StreamStart | None = None
         self._is_behind = False  # the loaders have not got their counts
         self._yielded = 0  # by the furthest of those loaders
+        self._counted = 0  # by Lightning, before a new size has changed the batches of a step
         self._has_arrived = False  # at a batch, so each further iteration is of a new epoch
         self._iterations = 0
         self._draws: Draws | None = None  # of the present iteration
@@ -52,7 +53,7 @@ class CountedStream:
         if not is_resized:
             self._saved = saved.get("stream")
         elif saved["loop"]["state_dict"].get("combined_loader"):
-            launcher_link.log_on_rank_0(INEXACT.format("the job has another size"))
+            self._doubt(INEXACT.format("the job has another size"))
 
     def load(self, stock: Callable[[dict[str, Any]], None], state: dict[str, Any], *, is_checkpoint: bool) -> None:
         """Stands for `on_load_checkpoint` of the fit loop."""
@@ -60,7 +61,7 @@ class CountedStream:
         fetches_itself = "dataloader_iter" in inspect.signature(self._trainer.lightning_module.training_step).parameters
         counts = list(filter(loader_private.is_only_count, states))
         if counts and (fetches_itself or len(counts) < len(states)):
-            launcher_link.log_on_rank_0(INEXACT.format("a loader has only the number of its batches"))
+            self._doubt(INEXACT.format("a loader has only the number of its batches"))
         elif counts and not (is_checkpoint and all(map(loader_private.has_finished, counts))):
             self._is_behind = True
             self._yielded = max(map(loader_private.count_in, counts))
@@ -82,6 +83,7 @@ class CountedStream:
             generators.put(self._saved["random"])
         start = StreamStart(random=generators.read(), is_first=not self._iterations)
         self._iterations += 1
+        self._counted = self._counted or self._trainer.fit_loop.epoch_loop.batch_progress.current.ready
         batches = stock(fetcher)
         if all(loader_private.is_only_count(loader.state_dict()) for loader in found):
             self.start = start
@@ -118,7 +120,7 @@ class CountedStream:
         After its own resume at the last batch of a stream, Lightning counts on through the next epoch. The loaders
         then have the position, with the batch that Lightning has read ahead.
         """
-        return self._yielded - 1 if 0 < self._yielded < counted else counted
+        return counted * (self._yielded - 1) // self._counted if 0 < self._yielded < self._counted else counted
 
     def _begin_again(self) -> None:
         """Lightning begins its first iteration before the hooks of the epoch, and all later ones after them."""
@@ -137,4 +139,4 @@ class CountedStream:
                 reporting.report_step(None)
         has_processes = any(loader.num_workers for loader in self.combined_loader.flattened)
         if count and self._saved is None and (has_processes or generators.read() != before):
-            launcher_link.log_on_rank_0(INEXACT.format("the stream is read again with other random numbers"))
+            self._doubt(INEXACT.format("the stream is read again with other random numbers"))

@@ -40,7 +40,7 @@ class Index(TypedDict, total=False):
     source: str  # the training whose step it has begun with; see rdzv.rescue.worker.branching
 
     has_shards: bool  # it may have snapshots
-    is_refused: bool  # its last round could not follow its loop, and has dropped its snapshots
+    is_refused: bool  # its last round could not follow it, and has dropped its snapshots
     is_local: bool  # each node has its files on its own disk
     was_shared: bool  # until a node has lacked the mount
     resumed: int | None  # the step from which the last try of an outage has resumed; the next one does not print it

@@ -29,6 +29,7 @@ STAMP = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d")
 _STAMPED = re.compile(f"[^/]*({STAMP.pattern})[^/]*")  # a part of a path that has one
 _RUN_ID = re.compile(r"/[0-9a-f]{12}(?=/loop-\d+$)")  # its digest, in the made-up folder of a loop
 _LOOP_NUMBER = re.compile(r"(?<=/loop-)\d+$")  # a script that skips a loop gives this to the next one
+MEMBERS = re.compile(r" #[0-9a-f]+")  # follows the class of an item
 
 
 class Item(NamedTuple):
@@ -41,7 +42,8 @@ class Item(NamedTuple):
 
     def equals(self, other: Item) -> bool:
         """A fixed date counts as a stamp only near its day, so the texts of one value may differ."""
-        return self.text == other.text or (bool(self.digest) and self.digest == other.digest)
+        is_same = self.text == other.text or MEMBERS.sub("", self.text) == other.text  # 0.12 has stored no members
+        return is_same or (bool(self.digest) and self.digest == other.digest)
 
     def may_be_drawn(self, other: Item) -> bool:
         """Return whether these can be the seeds that two starts of one run have drawn."""
@@ -293,7 +295,7 @@ def exempt_items(new: Identity, match: Match) -> list[str]:
     if len(present_items) != len(saved_items):
         return []
     pairs = zip(present_items, saved_items, strict=True)
-    return [present.variable for present, saved in pairs if present.digest != saved.digest]
+    return [present.variable for present, saved in pairs if present.digest != saved.digest and "#" not in present.text]
 
 
 def _listed_items(items: Sequence[Item]) -> str:

@@ -67,7 +67,7 @@ DROPPED = ".dropped"
 PROBED = ".probed"
 _OF_STATE = (".pt", ".ckpt", ".end", ".best", ".before", DROPPED, PROBED, job.ASIDE)
 _RECORDS = (".json", ".wrote", f"{DROPPED}-wrote", f"{PROBED}-wrote", ".failed")
-_ENDINGS = (*_OF_STATE, *_RECORDS, ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn", ".later")
+_ENDINGS = (*_OF_STATE, *_RECORDS, ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn", ".later", ".cause")
 
 Stamp: TypeAlias = list[int]
 

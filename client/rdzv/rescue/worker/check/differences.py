@@ -9,15 +9,13 @@ from typing import NamedTuple
 class Part(Enum):
     """The first part of a step that differs."""
 
-    POSITION = "the data's position"
     BATCH = "the batch"
     COMPUTATION = "the computation"
     STATE = "state that feeds no step"
 
 
 CAUSES = {
-    Part.POSITION: "a loader or sampler whose state lacks its position, or a script that skips batches by itself",
-    Part.BATCH: "a shuffle or an augmentation without a fixed seed, a new split, or data that has changed",
+    Part.BATCH: "a shuffle or an augmentation without a fixed seed, a new split, other data, or a lost position",
     Part.COMPUTATION: "a set-up that each process repeats, a thread, a file, the clock, or unseeded random numbers",
     Part.STATE: "an update that depends on a value outside the training's objects, or on the clock",
 }
@@ -28,16 +26,14 @@ class Difference(NamedTuple):
 
     part: Part
     detail: str  # a sentence without its full stop
-    may_be_rounding: bool = False  # on a GPU whose kernels claim to be deterministic
-    may_be_chance: bool = True  # False: no shuffle without a seed would make a recorded batch again
 
     def text(self, left_out: str, *, has_changed: bool, other_inputs: str = "") -> str:
         """Return the line for people. `left_out` lists the values that no rescue has, of which one `has_changed`.
 
         `other_inputs`: a sentence about the code and the data that differ from the last round's.
         """
-        cause = "a kernel that is not deterministic" if self.may_be_rounding else CAUSES[self.part]
-        if has_changed and not self.may_be_rounding:
+        cause = CAUSES[self.part]
+        if has_changed:
             cause = f"{left_out}, which no rescue has"
         elif left_out:
             cause = f"{cause}. It may also be {left_out}, which no rescue has"

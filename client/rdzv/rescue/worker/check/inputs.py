@@ -27,7 +27,7 @@ class Changed(NamedTuple):
     data: str = ""
 
 
-def compare(record: Record, lengths: Mapping[str, int]) -> Changed:
+def compare(record: Record, lengths: Mapping[str, int], stop: int | None = None) -> Changed:
     """Record the inputs of this round, and return how they differ from the last one's. Only rank 0 finds anything.
 
     `lengths`: the samples of each data set. A rank may have its own part, so they count only at the same size.
@@ -36,14 +36,14 @@ def compare(record: Record, lengths: Mapping[str, int]) -> Changed:
         return Changed()
     old = record.fields.get("inputs", {})
     digests = _digests()
-    record.update(inputs={"modules": digests, "lengths": dict(lengths), "size": exchange.size()})
+    record.update(inputs={"modules": digests, "lengths": dict(lengths), "stop": stop, "size": exchange.size()})
     modules = ["the script" if name == SCRIPT else f"`{name}`" for name in _others(old.get("modules", {}), digests)]
     before = old["lengths"] if old.get("size") == exchange.size() else {}
     counts = dict.fromkeys(f"{lengths[name]} samples instead of {before[name]}" for name in _others(before, lengths))
-    return Changed(
-        code=f"the code of {listed(modules)} has changed" if modules else "",
-        data=f"the data has {listed(list(counts))}" if counts else "",
-    )
+    data = f"the data has {listed(list(counts))}" if counts else ""
+    if old.get("size") == exchange.size() and None not in (stop, old.get("stop")) and stop != old["stop"]:
+        data = data or f"the loop's range ends at {stop} instead of {old['stop']}"
+    return Changed(code=f"the code of {listed(modules)} has changed" if modules else "", data=data)
 
 
 def _others(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

@@ -15,7 +15,7 @@ from rendezvousd.common.text import listed
 
 NAMES_MAX, SHOWN = 32, 8
 LINE = "rdzv: %s %s not carried%s. After a failure, %s as the script makes %s, and the resume is checked%s"
-MAY_GO_BACK = ". If it differs, the job goes back to the script's checkpoint; --rescue-inexact would train on"
+MAY_STEP_ASIDE = ". If it differs, --rescue will step aside"
 
 
 class LeftOutValues:
@@ -37,8 +37,6 @@ class LeftOutValues:
             self._noted.add(name)
             shown = re.sub(r"\[\d+\]", "[...]", spelled(name)) if " " not in name else spelled(name).strip("`")
             if found[name].has_changed if shown in self._found else len(self._found) < NAMES_MAX:
-                if shown in self._found and not self._found[shown].has_changed:  # its line has lacked the cost
-                    self._printed.discard(shown)
                 self._found[shown] = found[name]
             self._printed |= {shown} if is_quiet else set()
 
@@ -82,8 +80,7 @@ class LeftOutValues:
         if new:
             names = listed([f"{it} ({self._found[it].what})" for it in new], SHOWN)
             verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")
-            may_go_back = any(self._found[name].has_changed for name in new) and not job.present().is_inexact
-            cost = MAY_GO_BACK if may_go_back else ""
+            cost = "" if job.present().is_inexact else MAY_STEP_ASIDE
             launcher_link.log.warning(LINE, names, verb, f" on rank {rank}" * bool(rank), they, them, cost)
 
     def names(self) -> str:

@@ -28,7 +28,7 @@ class StepRecord:
     has_updated: bool = False
     paused_in: int = 0  # the last step that has also saved, evaluated or ended an epoch
     values: dict[str, list[Any]] = field(default_factory=dict)  # sketches by name, in the order of the step
-    batches: dict[str, str] = field(default_factory=dict)  # where some earlier batches were, by their checksums
+    batches: dict[str, str] = field(default_factory=dict)  # only the records of earlier releases have these
     changes: dict[str, Any] = field(default_factory=dict)  # see rdzv.rescue.worker.check.carried
 
 

@@ -34,15 +34,12 @@ from rdzv.rescue.worker.check.differences import Difference, Part
 from rdzv.rescue.worker.check.records import StepRecord
 from rdzv.rescue.worker.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.worker.data import batch_marks
-from rdzv.rescue.worker.data.ways import RecordedBatches
 from rdzv.rescue.worker.torch_hooks import TorchHooks
 from rdzv.state import accelerators, clock, exchange, finite, shards, tensors
 from rendezvousd.common.text import listed
 
 BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
 TENSORS = "carried tensors"
-FIRST_BATCH = "the first batch of its epoch"
-RECENT_BATCHES = 4  # that a record has, to recognise data that has gone back
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
 NUMBERS = 8  # of a sketch
 LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a policy may be 0
@@ -54,11 +51,6 @@ def kernels() -> Kernels:
     if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
         return "deterministic"
     return "gpu" if _uses_gpu() else "cpu"
-
-
-def checksum_of(batch: Any) -> str:
-    """Return what a record has of a batch. This waits for its GPU."""
-    return _of_elements([tensor.cpu() for tensor in batch_marks.sample_of(batch, only_tensors=True)]).check
 
 
 def _uses_gpu() -> bool:
@@ -84,11 +76,7 @@ class StepCheck:
         self._earlier: dict[int, dict[str, Sketch]] = {}  # by step: what is left to compare
         self._compared: dict[int, list[str]] = {}
         self._is_rounded = False
-        self._has_rows = False  # a repeated batch has several samples
         self._earlier_changes: dict[int, dict[str, Any]] = {}  # by step
-        self._earlier_batches: dict[str, str] = {}  # see `StepRecord.batches`
-        self._recent_batches: deque[tuple[str, str]] = deque(maxlen=RECENT_BATCHES)
-        self._first_batch: dict[str, str] = {}
 
     def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str, *, is_retry: bool) -> None:
         """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round.
@@ -97,8 +85,6 @@ class StepCheck:
         # Lightning makes its process group only after this object.
         self._first = replace(self._first, training=training, rounds=rounds, rank=exchange.rank(), size=exchange.size())
         self._earlier_changes = {record.step: record.changes for record in earlier}
-        self._earlier_batches = {check: place for record in earlier for check, place in record.batches.items()}
-        self._first_batch = {check: place for check, place in self._earlier_batches.items() if place == FIRST_BATCH}
         self._earlier = {it.step: found for it in earlier if (found := _expected(it, is_retry=is_retry))}
         self._hooks.before(torch.autograd, "backward", self._before_backward)
         self._hooks.before(torch.optim.Optimizer, "state_dict", self.note_pause)
@@ -127,39 +113,17 @@ class StepCheck:
 
     def note_batch(self, batch: Any, kind: str = BATCH) -> Any:
         if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
-            if self._earlier and kind == BATCH:
-                self._has_rows = batch_marks.has_rows(batch)
             found = batch_marks.sample_of(batch, only_tensors=True)
             self._note_tensors(kind, found, _of_elements)
         return batch
 
-    def note_position(self, batch: Any, index: int) -> None:
-        """Record the first batch of a pass, so that a later round can see that its data begins again."""
-        if index:
-            return
-        found = batch_marks.sample_of(batch, only_tensors=True)
-        is_at_hand = found and all(tensor.is_cpu for tensor in found)
-        self._first_batch = {_of_elements(found).check: FIRST_BATCH} if is_at_hand else {}
-
-    def note_first_step(self) -> None:
-        """The same for a trainer, which knows only after its fetch that the present step begins an epoch."""
-        if self._record is not None and (found := self._record.values.get(f"{BATCH}#1")):
-            self._first_batch = {Sketch(*found).check: FIRST_BATCH}
-
-    def note_first_batch(self, batch: Any) -> None:
-        """The same for the first step of a round, which has no record."""
-        self._first_batch = self._first_batch or {checksum_of(batch): FIRST_BATCH}
-
-    def recorded_batches(self, step: int) -> RecordedBatches | None:
-        """Return what the last round has recorded around this step. None: its batch is not left to compare."""
-        if (expected := self._earlier.get(step, {}).get(f"{BATCH}#1")) is None:
-            return None
-        return RecordedBatches(expected.check, set(self._earlier_batches), set(self._first_batch))
+    def expects_batch(self, step: int) -> bool:
+        return f"{BATCH}#1" in self._earlier.get(step, {})
 
     def note_early_end(self) -> None:
         """Call this if the data has ended where the resumed step had a batch."""
         if self._earlier:
-            self._reject(min(self._earlier), Part.POSITION, "has got no batch, because its epoch has ended")
+            self._reject(min(self._earlier), Part.BATCH, "has got no batch, because its epoch has ended")
 
     def note_changes(self, changes: Changes | None, *, is_replay: bool = False, is_exact: bool = True) -> None:
         """Record what the step has changed in the carried tensors.
@@ -183,7 +147,7 @@ class StepCheck:
     def note_update(self, optimizers: Iterable[Any]) -> None:
         if self._record is not None and not self._record.has_updated:
             groups = (group for it in optimizers for group in getattr(it, "param_groups", ()))
-            pairs = ((key, at) for group in groups for key, it in group.items() for at in _floats_in(it))
+            pairs = ((key, at) for group in groups for key in group if key != "params" for at in _floats_in(group[key]))
             text = repr(found := sorted(pairs))
             rate = next((f"lr={it}" for key, it in found if key == "lr"), "")
             self._record.has_updated = True
@@ -255,9 +219,6 @@ class StepCheck:
         assert self._fd is not None
         found = read()
         record.values[name] = list(found)
-        if name.startswith(BATCH):
-            self._recent_batches.append((found.check, f"a batch of step {record.step}"))
-            record.batches = dict(self._recent_batches) | self._first_batch
         records.write(self._fd, record, self._skipped)
         self._compare(record.step, name, found)
 
@@ -267,18 +228,15 @@ class StepCheck:
         kind, _, number = name.partition("#")
         if kind != BATCH and not is_same(then, now):
             is_later = self._is_rounded and step > min(self._compared)
-            if is_later or rounding_gap({name: then}, {name: now}, kernels()) is not None:
+            if is_later or rounding_gap({name: then}, {name: now}, "gpu" if _uses_gpu() else kernels()) is not None:
                 self._is_rounded, now = True, then
         if is_same(then, now):
             self._accept(step, kind)
-        elif kind == BATCH and now.check in self._earlier_batches:
-            self._reject(step, Part.POSITION, f"has got {self._earlier_batches[now.check]}")
         else:
             # A loop that loads its data in its body has no batch, and the model's input stands for that.
             is_of_data = kind == BATCH or (kind == INPUT and BATCH not in self._compared.get(step, ()))
-            is_small = kind != BATCH and _uses_gpu() and rounding_gap({name: then}, {name: now}, "gpu") is not None
             part = Part.BATCH if is_of_data else Part.COMPUTATION
-            self._reject(step, part, _difference(kind, int(number), then, now), may_be_rounding=is_small)
+            self._reject(step, part, _difference(kind, int(number), then, now))
 
     def _compare_changes(self, step: int, changes: Changes, *, is_replay: bool, is_exact: bool) -> None:
         earlier = self._earlier_changes[step]
@@ -291,12 +249,12 @@ class StepCheck:
         else:
             self._accept(step, TENSORS)
 
-    def _reject(self, step: int, part: Part, finding: str, *, may_be_rounding: bool = False) -> None:
+    def _reject(self, step: int, part: Part, finding: str) -> None:
         self._earlier = {}
         self._compared = {}
         launcher_link.send(messages.Checked(-1))
         detail = f"step {step} on rank {exchange.rank()} {finding}"
-        self._on_difference(Difference(part, detail, may_be_rounding, may_be_chance=not self._has_rows))
+        self._on_difference(Difference(part, detail))
 
     def _accept(self, step: int, kind: str) -> None:
         self._compared.setdefault(step, []).append(kind)
@@ -333,7 +291,7 @@ def _some_of(names: list[str]) -> str:
 
 
 def _floats_in(value: Any) -> list[float]:
-    found = value if type(value) is tuple else [value]
+    found = value if type(value) in (tuple, list) else [value]  # a sharded checkpoint turns `betas` into a list
     return [float(it) for it in found if isinstance(it, float) or (type(it) is Tensor and it.is_cpu and not it.ndim)]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import zlib
-from collections import UserDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import attrgetter
@@ -74,12 +73,6 @@ def sample_of(batch: Any, *, only_tensors: bool = False) -> list[Any]:
             log_swallowed()
             containers.pop()
     return found
-
-
-def has_rows(batch: Any) -> bool:
-    """Return whether a batch has several samples. That of a tokenizer is a UserDict."""
-    first = next(tensors.leaves(batch.data if isinstance(batch, UserDict) else batch), None)
-    return first is not None and first.ndim > 0 and first.size(0) > 1
 
 
 def is_sample_of(sample: list[Any], batch: Any) -> bool:

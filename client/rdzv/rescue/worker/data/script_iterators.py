@@ -144,7 +144,6 @@ class FollowedIterator(Positioned):
             origin=self._origin if self.source is None else None,
             taken=saved["taken"],
             at_checkpoint=self._owner.at_checkpoint.get(self._name),
-            is_inferred=type(self.source) is partial,
             expected=self._owner.resume.expected.get(f"{self._label} {saved['taken']}"),
         )
 

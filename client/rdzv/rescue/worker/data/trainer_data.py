@@ -9,8 +9,8 @@ A stream that the worker reads again has only the first one.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -78,17 +78,6 @@ class TrainerData:
             moments[UPDATE] = self.state.read(is_audit=is_audit)
         states = list(dict.fromkeys(moments.values()))
         return values.encode((states, {moment: states.index(it) for moment, it in moments.items()}))
-
-    @contextmanager
-    def reading_again(self, before: bytes) -> Iterator[None]:
-        """Record no load of the block, and then go back to this result of `state.read`."""
-        data_sets = self._data_sets
-        self._data_sets = []
-        try:
-            yield
-        finally:
-            self._data_sets = data_sets
-        self.state.put(before)
 
     def skip_update(self) -> None:
         """Call this in the place of `at_update` if the step is not saved."""

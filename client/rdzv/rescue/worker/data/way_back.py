@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from rdzv.compat import torch_private
+from rdzv.compat import loader_private, torch_private
 from rdzv.rescue.observer import DataState, Members, OwnReading, Uncarried
 from rdzv.rescue.worker.budget import meter
 from rdzv.rescue.worker.data import batch_marks, cursors, loader_restart, new_generators, reading_on, samplers, ways
@@ -24,12 +24,16 @@ log = logging.getLogger("rdzv.rescue")
 
 REPAIRS = "rdzv: %s was at another batch on rank %d after its restore %s, so its first %d batches are read again"
 FOUND_EARLY = (
-    "rdzv: %s begins with other batches on rank %d, and has reached its position %d batches early. Unless the script "
-    "has skipped those, its shuffle has no fixed seed, and this epoch may repeat or leave out samples"
+    "{} begins with other batches on rank {}, and has reached its position {} batches early. Unless the script has "
+    "skipped those, its shuffle has no fixed seed, and this epoch may repeat or leave out samples"
 )
 NOT_FOUND = (
-    "rdzv: %s begins elsewhere on rank %d, and its last item before the failure is not among its first %d. The "
-    "training goes on after those, so it may repeat or leave out samples"
+    "{} begins elsewhere on rank {}, and its last item before the failure is not among its first {}, so the training "
+    "may repeat or leave out samples"
+)
+MISPLACED = (
+    "the resume differs in the batch: {} on rank {} has another batch {}. It was restored {}. The likely cause is a "
+    "state that lacks its position, a script that skips batches by itself, or data without a fixed seed"
 )
 MISSED = "after the script's checkpoint, it does not get to its last item again"
 SKIPS_TWICE = (
@@ -45,8 +49,8 @@ class Resume:
     is_of_this_job: bool = False  # and of this size, so the script must make the same data
     has_checkpoint: bool = False  # the script has loaded its own, and the rescue is of this size
     expected: Mapping[str, Any] = field(default_factory=dict)  # `LoopPosition.next_marks`
-    # None: the job trains on with any position. Otherwise this ends the worker, with a sentence for people.
-    reject: Callable[[str], None] | None = None
+    is_strict: bool = False  # a wrong position is repaired, or is a doubt
+    doubt: Callable[[str], object] = str  # see `Resumption.doubt`
     lacks_value: Callable[[], bool] = bool  # a value that has changed is not carried, so the check names that
 
 
@@ -66,7 +70,6 @@ class Target:
     taken: int  # items in all rounds
     at_checkpoint: int | None  # the same when the script saved the checkpoint that it has loaded
     origin: list[object] | None = None  # `cursors.origin_of` an iterator from before the loop, in this round
-    is_inferred: bool = False  # the first items were taken before the source was followed
     keeps_indexes: bool = True  # False: if the script begins its source later, they count from there
 
     @property
@@ -90,7 +93,6 @@ class WayBack:
         self._index_at = target.index_at
         self._trail = self._new_trail()
         self._rewound: set[str] = set()  # the paths of counters
-        self._is_moved = False  # by the script, as counters show
         self._data: DataState | None = None  # None: the source cannot begin again
         self._make_generator: Callable[[], Any] | None = None  # if that is how it begins again
         self._ahead: ReadAhead | None = None
@@ -158,8 +160,6 @@ class WayBack:
             return
         has_other_bounds = any(present.began[key] != began[key] for key in ("cursor", "stops"))
         if has_other_bounds or (present.parts.has_begun and not is_new_iteration):
-            counts = present.began["counts"]
-            self._is_moved = any(counts.get(path, count) != count for path, count in moving.items())
             return
         earlier = present.parts.put_counts(began["counts"] if is_whole else moving)
         if (present.parts.length() if earlier else length) != began["length"]:
@@ -188,7 +188,7 @@ class WayBack:
         """Go to the position, except for its random state. `after_first` runs after the first batch that is read."""
         present = self._pass
         own = present.began
-        if self._resume.reject is not None and self.way is not Way.READING:
+        if self._resume.is_strict and self.way is not Way.READING:
             self._prepare_repair()
         collectives = torch_private.collectives()
         self._move(self.way, after_first)
@@ -219,8 +219,8 @@ class WayBack:
         """Return the first batch after the position, or END. This may end the worker, or raise Refused.
 
         Rule "Wrong position": If the first batch after a restore is not the recorded one, a source that can begin again
-        is read again. If counts or indexes show that it is still elsewhere, the rescue is set aside before any update.
-        Why: A wrong position drops or repeats samples. Another batch alone may be due to a shuffle without a seed.
+        is read again. If it then still has another batch, the job steps aside before any update.
+        Why: A wrong position drops or repeats samples.
         Checked in tests/rescue/unit/worker/data/test_wrong_positions.py.
         """
         self._ahead = None
@@ -234,8 +234,9 @@ class WayBack:
 
     def _choose(self) -> Way:
         present = self._pass
+        state = self._target.position["state"] if present.has_state else None
         return ways.choose(
-            has_state=present.has_state and self._target.position["state"] is not None,
+            has_state=state is not None and not loader_private.is_only_count(state),
             has_indexes=present.is_sequence or self._target.can_skip,
             start=present.start,
         )
@@ -266,7 +267,7 @@ class WayBack:
         present.trail = None
         if present.has_caught_up:
             present.peeked = []
-            self._is_moved = not loader_restart.lead_to(present.iterable, position["iterations"], 0)
+            loader_restart.lead_to(present.iterable, position["iterations"], 0)
         return present.has_caught_up
 
     def _read_on(self) -> Outcome:
@@ -287,15 +288,8 @@ class WayBack:
     def _act_on(self, outcome: Outcome) -> None:
         if outcome is Outcome.MISSED:
             raise Uncarried(MISSED)
-        if outcome is Outcome.PASSED:
-            self._reject(f"has passed its batch {self._target.taken}, which had other values", self.way.value)
-        if outcome not in (Outcome.ARRIVED, Outcome.COUNTED):
-            log.warning(NOT_FOUND, self._target.name, exchange.rank(), self._pass.index)
-
-    def _reject(self, finding: str, tried: str) -> None:
-        """End the worker, unless the job trains on with any position."""
-        if self._resume.reject is not None:
-            self._resume.reject(f"{self._target.name} on rank {exchange.rank()} {finding}. It was restored {tried}")
+        if outcome is Outcome.UNKNOWN:
+            self._resume.doubt(NOT_FOUND.format(self._target.name, exchange.rank(), self._pass.index))
 
     def _prepare_repair(self) -> None:
         """Record the source as it is before its skip, if it can begin again."""
@@ -319,23 +313,14 @@ class WayBack:
         batch = self._pass.fetch()
         if self._is_expected(batch):
             return batch
-        finding = self._finding(batch)
-        # A sampler that draws during the training leaves its order on the way, although its count is right.
-        is_misplaced = bool(finding) or self._trail.has_met_last
-        finding = finding or self._finding_of_indexes(batch)
         tried = self.way.value
         # The other ranks would not make these collectives again.
-        is_alone = not self._makes_collectives and collectives == torch_private.collectives()
-        # A generator may have other effects, so it runs again only to spare the job its way back to the checkpoint.
-        is_due = (finding or self.way is Way.STATE) if self._make_generator is None else (finding and is_misplaced)
-        if self._data is not None and is_alone and is_due:
-            if not finding and not self._begins_as_before():
-                return self._fetch_again(self.way, at_boundary, random)
+        if self._data is not None and not self._makes_collectives and collectives == torch_private.collectives():
             log.warning(REPAIRS, self._target.name, exchange.rank(), tried, self._target.index)
-            batch = self._fetch_again(Way.READING, at_boundary, random)
+            batch = self._read_up_to(at_boundary, random)
             tried = f"{tried}, and then {Way.READING.value}"
-        if finding and is_misplaced and not self._is_expected(batch):
-            self._reject(finding, tried)
+        if not self._is_expected(batch):
+            self._resume.doubt(MISPLACED.format(self._target.name, exchange.rank(), self._target.index, tried))
         return batch
 
     def _keep_settings(self, own: Mapping[str, Any]) -> None:
@@ -354,34 +339,11 @@ class WayBack:
         return Trail(first, last, None if expected is None else Mark(*expected))
 
     def _is_checked(self) -> bool:
-        return self._resume.reject is not None and self._trail.expected is not None and not self._pass.is_sequence
+        return self._resume.is_strict and self._trail.expected is not None and not self._pass.is_sequence
 
     def _is_expected(self, batch: object) -> bool:
         assert self._trail.expected is not None
         return batch is not END and not self._trail.expected.differs(self._pass.last[-1].mark)
-
-    def _finding(self, batch: object) -> str:
-        """Return what shows that an unexpected batch is due to the position. Empty: nothing does."""
-        trail = self._trail
-        index = self._target.index
-        has_checkpoint = self._resume.has_checkpoint
-        if self._target.is_inferred:
-            return f"has another batch {index}, and the first step has made it. Make it before the loop"
-        if batch is END:
-            return f"has ended before its batch {index}" if has_checkpoint or self.way is Way.STATE else ""
-        if has_checkpoint and (self._is_moved or trail.has_passed):
-            return f"is not at its batch {index}, because the script's checkpoint has moved it too"
-        is_repeated = any(map(self._pass.last[-1].mark.matches, trail.last))
-        if self._pass.has_caught_up and is_repeated and batch_marks.has_rows(batch):
-            return f"repeats an earlier batch in the place of batch {index}"
-        if self.way is Way.STATE and trail.first and trail.first[0].matches(self._pass.last[-1].mark):
-            return f"is at its first batch, and not at batch {index}"
-        return ""
-
-    def _finding_of_indexes(self, batch: object) -> str:
-        if batch is not END and self._trail.has_same_order and self._pass.last[-1].mark.indexes is not None:
-            return f"begins as before, but has other indexes in its batch {self._target.index}"
-        return ""
 
     def _move(self, way: Way, after_first: Callable[[], object] = do_nothing) -> None:
         present = self._pass
@@ -413,7 +375,7 @@ class WayBack:
         if self._resume.has_checkpoint and self._trail.has_arrived and present.index < self._index_at(present.length):
             # Shards in another order look the same as a skip by the script.
             if any(IterableDataset in type(part).__mro__ for part in present.parts.objects.values()):
-                log.warning(FOUND_EARLY, target.name, exchange.rank(), target.index - present.index)
+                self._resume.doubt(FOUND_EARLY.format(target.name, exchange.rank(), target.index - present.index))
             present.count_as(target.index, keeps_indexes=target.keeps_indexes or bool(self._rewound))
 
     def _watch_threads(self) -> None:
@@ -445,21 +407,14 @@ class WayBack:
         generators.put(began["random"])
         self._trail = self._new_trail()
 
-    def _begins_as_before(self) -> bool:
-        """Return whether the source has a seed, so that reading it again can help."""
-        self._begin_again()
-        for mark in self._trail.first:
-            if self._pass.fetch() is END or mark.differs(self._pass.last[-1].mark):
-                return False
-        return bool(self._trail.first)
-
-    def _fetch_again(self, way: Way, at_boundary: bytes, random: generators.States) -> Any:
+    def _read_up_to(self, at_boundary: bytes, random: generators.States) -> Any:
         """Go to the position once more, now that all else is restored."""
         assert self._data is not None
         self._begin_again()
-        sources = [self._pass.iterable] if self._make_generator is None else self._pass.parts.objects.values()
-        reading = OwnReading(sources if way is Way.READING else [])
-        self._move(way)
+        reading = OwnReading(
+            [self._pass.iterable] if self._make_generator is None else self._pass.parts.objects.values()
+        )
+        self._move(Way.READING)
         self.finish()
         reading.end()
         self._data.put(at_boundary)

@@ -58,7 +58,6 @@ class Outcome(Enum):
     ARRIVED = auto()
     COUNTED = auto()  # at the saved count with other items, as without a seed
     UNKNOWN = auto()  # neither items nor counters show the position
-    PASSED = auto()  # its counters were at the position, and the search has gone on
     MISSED = auto()  # it cannot get there after the script's checkpoint
 
 
@@ -104,7 +103,7 @@ class Search:
             return Outcome.MISSED
         if has_saved_counters or not (self.start.is_advanced or self._has_passed):
             return Outcome.COUNTED
-        return Outcome.PASSED if self.start.is_advanced and self._has_passed else Outcome.UNKNOWN
+        return Outcome.UNKNOWN
 
     def _counts_each_item(self) -> bool:
         """A counter that begins again in each epoch has the same value at several places."""
@@ -138,54 +137,22 @@ class Trail:
         self.last = last
         self.expected = expected
         self.begins_elsewhere = False
-        self.has_passed = False  # the position
-        self.has_met_last = False  # the batches before the position, so the order is the same up to there
         self._count = 0
-        self._same_indexes = 0  # among the first batches
-        self._recent: deque[Mark] = deque(maxlen=LAST_MARKS + 1)
+        self._recent: deque[Mark] = deque(maxlen=LAST_MARKS)
 
     def note(self, mark: Mark) -> None:
         """Call this for each batch from the beginning of the pass."""
         if self._count < len(self.first):
-            before = self.first[self._count]
-            self.begins_elsewhere |= before.differs(mark)
-            self._same_indexes += mark.indexes is not None and mark.indexes == before.indexes
+            self.begins_elsewhere |= self.first[self._count].differs(mark)
         self._count += 1
         self._recent.append(mark)
-        self.has_met_last |= all(map(Mark.matches, reversed(self.last), reversed(self._recent)))
-        if self.expected is not None and self._ends_with([*self.last, self.expected]):
-            self.has_passed = True
-
-    @property
-    def has_same_order(self) -> bool:
-        """Whether a sampler has begun as before, so that it has a seed."""
-        return self._same_indexes > 1 and not self.begins_elsewhere
 
     @property
     def has_arrived(self) -> bool:
-        """Whether a source that begins elsewhere is now at the position."""
-        return self._ends_with(self.last)
+        """Whether a source that begins elsewhere is now at the position.
 
-    def _ends_with(self, marks: Sequence[Mark]) -> bool:
-        """A source that begins as before may repeat its batches in each epoch, and equal marks show no place."""
-        if not self.begins_elsewhere or len(marks) < LAST_MARKS or len(set(marks)) < len(marks):
+        One that begins as before may repeat its batches in each epoch, and equal marks show no place.
+        """
+        if not self.begins_elsewhere or len(self.last) < LAST_MARKS or len(set(self.last)) < len(self.last):
             return False
-        return all(map(Mark.matches, reversed(marks), reversed(self._recent)))
-
-
-@dataclass
-class RecordedBatches:
-    """Decides from checksums whether the loader of a trainer is at a wrong position after its replayed step."""
-
-    expected: str  # the first batch after that step
-    known: set[str]  # the batches around it
-    first: set[str]  # of its epoch
-    _has_met_other: bool = False
-
-    def note_replayed(self, checksum: str, index: int) -> None:
-        """A replayed batch may have another augmentation, so only a batch from another place is evidence."""
-        self._has_met_other |= checksum == self.expected or (index > 0 and checksum in self.first)
-
-    def is_misplaced(self, checksum: str) -> bool:
-        """`checksum`: of the first batch after the replayed step."""
-        return checksum != self.expected and (self._has_met_other or checksum in self.known)
+        return all(map(Mark.matches, reversed(self.last), reversed(self._recent)))

@@ -6,6 +6,7 @@ import numbers
 import os
 import re
 import sys
+from itertools import islice
 from pathlib import Path, PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
@@ -16,7 +17,8 @@ from rdzv.rescue.storage.core.recognition import COUNTED, STAMP, Item
 from rdzv.rescue.worker.identity import clock, fingerprints
 
 TEXT_MAX = 120  # characters. A longer text ends with its digest
-DEPTH = 4  # of tuples in tuples
+DEPTH = 4  # of containers in containers
+MEMBERS_MAX = 256
 ROUND = 10_000  # a large multiple of this is a setting, such as a number of tokens
 _CANDIDATE = re.compile(r"[0-9a-f][0-9a-f-]{15,}|version_\d+|\d[\d_:.T-]{4,}\d")
 _OF_DATA = re.compile(r"0000\d*|000\d\d\d|\d{1,7}\.\d+")  # the number of a shard, or a decimal
@@ -86,4 +88,15 @@ def _describe(item: Any, depth: int, *, is_masked: bool) -> str:
         return f"({', '.join(_describe(part, depth - 1, is_masked=is_masked) for part in item)})"
     if issubclass(kind, type | FunctionType | BuiltinFunctionType | MethodType):
         return str(getattr(item, "__name__", "a method"))
-    return f"a {kind.__name__}"
+    return f"a {kind.__name__}{_mark_of_members(item, depth)}"
+
+
+def _mark_of_members(item: Any, depth: int) -> str:
+    """Return a digest of the public members of a dictionary, a list or another object, in the form of `MEMBERS`."""
+    with suppress(Exception):  # a configuration resolves its values when they are read
+        members = dict(enumerate(item[:MEMBERS_MAX])) if type(item) is list else fingerprints.members_of(item)
+        pairs = islice((vars(item) if members is None else members).items() if depth else (), MEMBERS_MAX)
+        public = [(name, value) for name, value in pairs if type(name) in (str, int) and str(name)[:1] != "_"]
+        if public and (members is not None or depth == DEPTH):
+            return f" #{fingerprints.digest([(name, _describe(it, depth - 1, is_masked=True)) for name, it in public])}"
+    return ""

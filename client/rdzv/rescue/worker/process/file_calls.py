@@ -41,7 +41,6 @@ class _Function(NamedTuple):
     effect: Effect
     path: _Argument
     source: _Argument | None = None
-    suffix: str = ""  # that it adds to a path without one
 
 
 class FileCall(NamedTuple):
@@ -87,9 +86,6 @@ def _functions() -> Iterator[_Function]:
         yield _Function(Path, "mkdir", Effect.CREATES, own)
         yield _Function(Path, "rename", Effect.MOVES, _Argument(1, "target"), own)
         yield _Function(Path, "replace", Effect.MOVES, _Argument(1, "target"), own)
-    if (numpy := sys.modules.get("numpy")) is not None:
-        for name, suffix in (("save", ".npy"), ("savez", ".npz"), ("savez_compressed", ".npz")):
-            yield _Function(numpy, name, Effect.SAVES, _Argument(0, "file"), suffix=suffix)
     safetensors = sys.modules.get("safetensors.torch")
     if hasattr(safetensors, "serialize_file"):
         yield _Function(safetensors, "serialize_file", Effect.SAVES, _Argument(1, "filename"))
@@ -103,15 +99,15 @@ def _call(
     call = None
     with suppress(KeyError, TypeError, AttributeError):  # it has no path, or the stock function reports a bad one
         if all(named.get(keyword) is None for keyword in ("dir_fd", "src_dir_fd", "dst_dir_fd")):
-            path = _path_in(function.path, args, named, function.suffix)
+            path = _path_in(function.path, args, named)
             source = "" if function.source is None else _path_in(function.source, args, named)
             name = f"{function.owner.__name__}.{function.name}"
             call = FileCall(name, function.effect, path, source, partial(stock, *args, **named))
     return stock(*args, **named) if call is None else handle(call)
 
 
-def _path_in(argument: _Argument, args: Sequence[Any], named: Mapping[str, Any], suffix: str = "") -> str:
+def _path_in(argument: _Argument, args: Sequence[Any], named: Mapping[str, Any]) -> str:
     given = args[argument.position] if argument.position < len(args) else named[argument.keyword]
     if not isinstance(given, str | bytes | os.PathLike):
         return os.fsdecode(given.name)  # of an open file
-    return os.fsdecode(given).removesuffix(suffix) + suffix
+    return os.fsdecode(given)

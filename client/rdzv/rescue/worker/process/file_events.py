@@ -1,16 +1,17 @@
-"""Observe what a script does with files outside of its steps. It needs no torch.
+"""Observe what a script does with files. It needs no torch.
 
 Python's audit events show all calls, except the writes of torch and safetensors, which come through `save`. Other
-programs and other native libraries are not seen. The hook would cost time in the steps, so it is idle there
-unless a resume has left a file to guard.
+processes and other native libraries are not seen.
 """
 
 from __future__ import annotations
 
 import enum
+import mmap
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from rdzv.compat import audit, loaded_torch
@@ -22,14 +23,17 @@ class Event(enum.Enum):
     OVERWRITES = enum.auto()
     REMOVES = enum.auto()  # a file or a whole folder, also by a rename
     MAKES_FOLDER = enum.auto()
+    WRITES = enum.auto()  # Python opens the file for that. This follows OVERWRITES if it empties the file
+    APPENDS = enum.auto()
+    MAPS = enum.auto()  # into memory that can be written
 
 
 Listener = Callable[[Event, str], None]  # gets the path as the script has given it, before the call runs
 
-_AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree"))
+_AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree", "mmap.__new__"))
 _listeners: list[Listener] = []  # at most one
 _guards: list[Listener] = []  # these get all events too, also during the steps
-os.register_at_fork(after_in_child=_guards.clear)
+_muted: set[int] = set()  # threads
 
 
 def listen(listener: Listener) -> None:
@@ -47,7 +51,8 @@ def stop() -> None:
 
 def add_guard(guard: Listener) -> None:
     """Give all events to this function until `remove_guard`, beside any listener."""
-    _guards.append(guard)
+    if guard not in _guards:
+        _guards.append(guard)
     loaded_torch.never_compile(_audit)
     audit.audit_with(_audit)
 
@@ -56,6 +61,27 @@ def remove_guard(guard: Listener) -> None:
     if guard in _guards:
         _guards.remove(guard)
         _rest_if_unused()
+
+
+@contextmanager
+def unreported() -> Iterator[None]:
+    """Report no event of this thread."""
+    threads = {threading.get_ident()} - _muted
+    _muted.update(threads)
+    try:
+        yield
+    finally:
+        _muted.difference_update(threads)
+
+
+def _forget() -> None:
+    _guards.clear()
+    _muted.clear()
+    if audit.is_installed():
+        _rest_if_unused()
+
+
+os.register_at_fork(after_in_child=_forget)
 
 
 def _rest_if_unused() -> None:
@@ -78,18 +104,27 @@ def real_path(path: str, *, follows_link: bool) -> str:
 
 
 def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name not in _AUDITED:
-        return
+    if name in _AUDITED:  # each `id()` comes here, so this frame must be small
+        _translate(name, args)
+
+
+def _translate(name: str, args: tuple[Any, ...]) -> None:
     if name == "open":
         path, _, flags = args
         if flags & os.O_TRUNC:
             _report(Event.OVERWRITES, path)
         elif not flags & (os.O_WRONLY | os.O_APPEND):
             _report(Event.READS, path)
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            _report(Event.APPENDS if flags & os.O_APPEND else Event.WRITES, path)
+    elif name == "mmap.__new__":
+        if args[0] >= 0 and args[2] in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE):
+            _report(Event.MAPS, f"/proc/self/fd/{args[0]}")
     elif name == "os.truncate":
         _report(Event.OVERWRITES, args[0])
     elif name == "os.rename":
         source, target, source_folder, target_folder = args
+        _report(Event.READS, source, source_folder)  # its content goes on under another name
         _report(Event.REMOVES, source, source_folder)
         _report(Event.OVERWRITES, target, target_folder)
     else:
@@ -100,8 +135,9 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
 def _report(event: Event, path: object, folder: int | None = None) -> None:
     """`folder`: the descriptor to which the path is relative. Such a call is a part of `shutil.rmtree`."""
     is_path = isinstance(path, str | bytes | os.PathLike) and folder in (None, -1)
-    if not is_path or threading.current_thread().name.startswith("rdzv-"):
+    if not is_path or threading.get_ident() in _muted or threading.current_thread().name.startswith("rdzv-"):
         return
-    for listener in (*_guards, *_listeners):
-        with suppress(OSError, ValueError):  # the script's own call reports a bad path
-            listener(event, os.fsdecode(path))  # type: ignore[arg-type]
+    with unreported():
+        for listener in (*_guards, *_listeners):
+            with suppress(OSError, ValueError):  # the script's own call reports a bad path
+                listener(event, os.fsdecode(path))  # type: ignore[arg-type]

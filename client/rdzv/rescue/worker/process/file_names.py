@@ -28,19 +28,17 @@ def used_in(path: str, texts: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in texts.items() if text in path}
 
 
-def renamed(
-    files: Iterable[str], saved: Mapping[str, str], present: Mapping[str, str], *, has_checkpoint: bool
-) -> Iterator[Move]:
-    """Yield the files whose path the set-up now makes from another text, with the new paths, which do not exist.
+def changed(saved: Mapping[str, str], present: Mapping[str, str], *, has_checkpoint: bool) -> dict[str, str]:
+    """Return the new value of each text that has one. After a checkpoint of the script, only a time counts."""
+    mask = loop_items.without_stamps
+    found = {old: present[name] for name, old in saved.items() if present.get(name, old) != old}
+    return {old: new for old, new in found.items() if not has_checkpoint or mask(old) == mask(new)}
 
-    A script that has loaded a checkpoint may have other texts because of it. Then only a time counts.
-    """
-    changed = {old: present[name] for name, old in saved.items() if present.get(name, old) != old}
-    if has_checkpoint:
-        mask = loop_items.without_stamps
-        changed = {old: new for old, new in changed.items() if mask(old) == mask(new)}
-    for file in files if changed else ():
-        for old, new in changed.items():
+
+def renamed(files: Iterable[str], texts: Mapping[str, str]) -> Iterator[Move]:
+    """Yield the files whose path has one of the `changed` texts, with their new paths, which do not exist."""
+    for file in files if texts else ():
+        for old, new in texts.items():
             start, found, end = file.rpartition(old)
             if found and new not in file and not os.path.lexists(start + new + end):
                 yield Move(file, start + new + end)

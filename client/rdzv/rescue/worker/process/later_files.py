@@ -1,4 +1,4 @@
-"""Keep a resumed script from reading a file in silence that is no longer as it was at the saved step.
+"""Keep a resumed script from reading a file that is no longer as it was at the saved step.
 
 NAME.written-RANK has the newest writes of a training. They may come after the saved step, so no snapshot can have them.
 Unlike the times of files, this record stays true in a copy of the run.
@@ -9,30 +9,26 @@ from __future__ import annotations
 import json
 import os
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from rdzv.rescue.storage import posting
 from rdzv.rescue.storage.errands import Put
 from rdzv.rescue.storage.places.folder import Folder, Stamp, of_this_round
-from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.contract import Facts
-from rdzv.rescue.worker.process import file_events
+from rdzv.rescue.worker.process import file_events, openers
 from rdzv.rescue.worker.process.file_events import Event, real_path
-from rdzv.rescue.worker.process.written_files import Written, stamp_of
+from rdzv.rescue.worker.process.openers import Opener
+from rdzv.rescue.worker.process.written_files import Written, size_of, stamp_of
 from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.state import exchange
-from rendezvousd.common.vitals import STALE_FILE
 
 WRITES_MAX = 64
-MAY_DIFFER = "the result may differ: the script has read {}, which {}"
-TOO_NEW = "an earlier round has written after the saved step"
-EMPTIED = "has lost its earlier rows in a restart"
 
 
 class Write(NamedTuple):
     step: int
-    stamp: Stamp | None
+    stamp: Stamp | None  # see `Written`. Empty: it is the first opening of a log
 
 
 class Suspects(NamedTuple):
@@ -40,7 +36,8 @@ class Suspects(NamedTuple):
 
     replaced: dict[str, int]  # the step of the later write, of each file that the saved step has recorded
     added: dict[str, int]  # the same for new files
-    emptied: list[str]  # logs
+    emptied: list[str]  # logs that lack rows
+    repeated: list[str]  # logs that get some rows twice
 
 
 class LaterFiles:
@@ -52,11 +49,11 @@ class LaterFiles:
         self._ending = f".written-{exchange.rank()}"
         self._step: Callable[[], int] | None = step  # None: the training has ended
         self._writes: dict[str, Write] = {}
-        self._suspects = Suspects({}, {}, [])
+        self._suspects = Suspects({}, {}, [], [])
         self._stamps: dict[str, Stamp | None] = {}  # of the suspects, at the resume
         self._read: set[str] = set()  # the added files that repeated steps have read
         self._last_repeated = -1  # the step of the last known write
-        self._require: Callable[[Facts], None] | None = None
+        self._require: Callable[[Facts], None] | None = None  # None: it has not resumed
         self._lock = threading.RLock()  # any thread may save, and so may a signal handler
 
     @property
@@ -68,10 +65,17 @@ class LaterFiles:
         record = self._folder.read(self._ending)
         self.names = record.get("names", {})
         self._writes = {relocated(path): Write(*write) for path, write in record.get("writes", {}).items()}
-        found = Suspects({}, {}, relocated(record.get("emptied", [])))
+        found = Suspects({}, {}, relocated(record.get("emptied", [])), relocated(record.get("repeated", [])))
         for path, write in self._writes.items():
-            if write.step >= step and (path not in saved or saved[path].stamp != write.stamp):
+            if write.step >= step and write.stamp == [] and path not in saved:
+                found.repeated.append(path)
+            elif write.step >= step and write.stamp != [] and (path not in saved or saved[path].stamp != write.stamp):
                 (found.replaced if path in saved else found.added)[path] = write.step
+        for path, written in saved.items():
+            if written.log_bytes is not None and path not in found.replaced:
+                growth = size_of(path) - written.log_bytes
+                if growth or written.is_of_logger:  # the buffer of a logger is lost
+                    (found.emptied if growth < 0 or written.is_of_logger else found.repeated).append(path)
         return found
 
     def guard(self, suspects: Suspects, targets: Mapping[str, str], require: Callable[[Facts], None]) -> None:
@@ -79,27 +83,37 @@ class LaterFiles:
         self._suspects = suspects
         self._require = require
         self._writes = {targets.get(path, path): write for path, write in self._writes.items()}
-        self._stamps = {path: stamp_of(path) for path in (*suspects.replaced, *suspects.added, *suspects.emptied)}
+        self._stamps = {path: stamp_of(path) for paths in suspects for path in paths}
         self._last_repeated = max([*suspects.replaced.values(), *suspects.added.values()], default=-1)
         if self._stamps:
             file_events.add_guard(self.before_event)
-        if suspects.emptied or targets:
+        if suspects.emptied or suspects.repeated or targets:
             self._post()
+
+    def note_emptied(self, path: str) -> None:
+        """Guard a log that a resumed training has begun again."""
+        with self._lock:
+            if self._require is not None and path not in self._suspects.emptied:
+                self._suspects.emptied.append(path)
+                self._stamps[path] = None
+                file_events.add_guard(self.before_event)
+                self._post()
 
     def forget(self) -> None:
         """The script goes on from its own checkpoint, and reads what it would read under torchrun."""
         self._stamps = {}
-        self._suspects = Suspects({}, {}, [])
+        self._require = None
+        self._suspects = Suspects({}, {}, [], [])
         file_events.remove_guard(self.before_event)
 
     def end(self) -> None:
         self._step = None  # it has the model
 
-    def note_writes(self, paths: Iterable[str]) -> None:
+    def note_writes(self, stamps: Mapping[str, Stamp | None]) -> None:
         with self._lock:
-            for path in paths:
+            for path, stamp in stamps.items():
                 self._writes.pop(path, None)
-                self._writes[path] = Write(0 if self._step is None else self._step(), stamp_of(path))
+                self._writes[path] = Write(0 if self._step is None else self._step(), stamp)
             self._writes = dict(list(self._writes.items())[-WRITES_MAX:])
             self._post()
 
@@ -108,24 +122,25 @@ class LaterFiles:
             self._writes.pop(path, None)
 
     def before_event(self, event: Event, given: str) -> None:
-        """Step aside before a repeated step reads a file that has moved on. Name a later read in the job's last line.
+        """Step aside before the script reads a file that is not as it was at the saved step.
 
         A new file may be a cache, which a repeated step would fill in the same way. It counts only if the script reads
         it and then replaces it.
         """
-        if event is Event.MAKES_FOLDER or not self._stamps:
+        if event not in (Event.READS, Event.OVERWRITES) or not self._stamps:
             return
-        path = real_path(given, follows_link=event is not Event.REMOVES)
-        if path not in self._stamps:
+        path = real_path(given, follows_link=True)
+        if path not in self._stamps or openers.of_this_call(is_read=True) is not Opener.SCRIPT:
             return
         is_repeated = self._step is not None and self._step() <= self._last_repeated
-        if event is not Event.READS:
-            if path in self._read and event is Event.OVERWRITES:
+        if event is Event.OVERWRITES:
+            if path in self._read:
                 self._react(path, is_repeated=is_repeated)
-            if event is Event.OVERWRITES:
-                self._settle(path)
+            self._settle(path)
         elif path in self._suspects.emptied:
-            self._name(path, EMPTIED)
+            self._doubt(path, Facts(read_emptied=shown(path)))
+        elif path in self._suspects.repeated:
+            self._doubt(path, Facts(read_repeated=shown(path)))
         elif self._stamps[path] is None or stamp_of(path) != self._stamps[path]:  # another rank has written it again
             self._settle(path)
         elif path in self._suspects.replaced:
@@ -134,20 +149,22 @@ class LaterFiles:
             self._read.add(path)
 
     def _react(self, path: str, *, is_repeated: bool) -> None:
-        if is_repeated and self._require is not None:
-            self._require(Facts(read_too_new=shown(path)))
-        self._name(path, TOO_NEW)
+        self._doubt(path, Facts(read_too_new=shown(path)) if is_repeated else Facts(read_late=shown(path)))
 
-    def _name(self, path: str, why: str) -> None:
-        launcher_link.alert(STALE_FILE, MAY_DIFFER.format(shown(path), why))
+    def _doubt(self, path: str, facts: Facts) -> None:
+        if self._require is not None:
+            self._require(facts)
         self._settle(path)
 
     def _settle(self, path: str) -> None:
         self._stamps.pop(path, None)
+        for logs in (self._suspects.emptied, self._suspects.repeated):
+            logs[:] = [log for log in logs if log != path]
         if not self._stamps:
             file_events.remove_guard(self.before_event)
 
     def _post(self) -> None:
-        fields = {"writes": self._writes, "emptied": self._suspects.emptied, "names": self.names}
+        logs = {"emptied": self._suspects.emptied, "repeated": self._suspects.repeated}
+        fields = {"writes": self._writes, "names": self.names, **logs}
         content = json.dumps(of_this_round(fields)).encode()
         posting.post(Put(os.fsencode(self._folder.stem), self._ending, content))

@@ -1,7 +1,6 @@
 """The files that the script keeps open for writing.
 
-The descriptors show whether there is a new one. Only then is the heap searched for its objects. A hook on `open` would
-be simpler, but an audit hook slows each `id()` down, and a replaced builtin changes what imports find.
+The descriptors show whether there is a new one. Only then is the heap searched for its objects.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ import fcntl
 import io
 import os
 import stat
-import sys
 import weakref
 from collections.abc import Container, Iterator
 from itertools import islice
@@ -19,7 +17,6 @@ from typing import Any, NamedTuple
 from rdzv.compat import heap, library_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.storage.places.folder import HIDDEN
-from rdzv.state import policy
 
 YOUNG_GENERATIONS = 2
 _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
@@ -68,31 +65,16 @@ class OpenFiles:
 
     def flush(self, followed: Container[int]) -> None:
         """Hand all buffered rows to the kernel, where they outlive this process."""
-        for _, file in self._logs(followed):
+        for file in self._logs(followed):
             with suppress(OSError, ValueError, RuntimeError):  # the script's own flush reports a full disk
                 file.flush()
 
-    def emptied(self, followed: Container[int]) -> list[str]:
-        """Return the paths of the logs that were opened with "w"."""
-        return [path for path, file in self._logs(followed) if _is_open(file) and "w" in getattr(file, "mode", "")]
-
-    def is_of_library(self, path: str) -> bool:
-        """Return whether an object of a logger or a framework has this file. It reads the whole heap."""
-        files = [file for descriptor, file in self._files.items() if descriptor.path == path]
-        for holder in heap.holders_of(files):
-            module = str(type(holder).__module__)
-            package = module.partition(".")[0]
-            may_be_logger = package != "rdzv" and package not in sys.stdlib_module_names
-            if module == "tempfile" or (may_be_logger and policy.is_library(module)):
-                return True
-        return False
-
-    def _logs(self, followed: Container[int]) -> Iterator[tuple[str, Any]]:
-        """Yield paths and files. A new binary file counts only if the training's objects, with the ids in `followed`,
+    def _logs(self, followed: Container[int]) -> Iterator[Any]:
+        """Yield the files. A new binary file counts only if the training's objects, with the ids in `followed`,
         have it. Most others are checkpoints that a thread writes, and a flush would wait for that thread."""
         for descriptor, file in self._files.items() if self._count else ():
             if descriptor.appends or type(file) is io.TextIOWrapper or id(file) in followed:
-                yield descriptor.path, file
+                yield file
 
     def _find_objects(self, wanted: dict[int, _Descriptor], *, is_whole: bool) -> None:
         if not wanted:
@@ -117,6 +99,11 @@ def _number_of(file: Any) -> int:
         if type(buffer) in _BUFFERS and type(buffer.raw) is io.FileIO:
             return int(buffer.fileno())
     return -1
+
+
+def written_paths() -> set[str]:
+    """Return the real paths of the files that this process has open for writing."""
+    return {descriptor.path for descriptor in _written_descriptors()}
 
 
 def _written_descriptors() -> Iterator[_Descriptor]:

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from itertools import islice
 
 from rdzv.compat import frames
 from rdzv.rescue.worker import contract
@@ -22,11 +22,6 @@ from rdzv.rescue.worker.process.file_events import Event
 
 CHANGES_MAX = 100_000
 FOLDERS_MAX = 64
-
-
-class Stamp(NamedTuple):
-    written_ns: int
-    size: int
 
 
 @dataclass
@@ -44,7 +39,8 @@ class SetUp:
     folders: dict[str, str] = field(default_factory=dict)  # the last one that each line of the script has made
     new_folders: set[str] = field(default_factory=set)  # those that did not exist
     finished: list[Finished] = field(default_factory=list)
-    replaced: dict[str, Stamp] = field(default_factory=dict)  # what each changed file was before its first change
+    temporary: set[str] = field(default_factory=set)  # the folders that `tempfile` has made
+    mapped: set[str] = field(default_factory=set)  # see `Event.MAPS`
     began_ns: int = 0  # of the first `watch`
 
     @property
@@ -78,26 +74,26 @@ class SetUp:
     def note(self, event: Event, path: str) -> None:
         if event is Event.MAKES_FOLDER:
             self._note_folder(path)
-        elif event is not Event.READS:
+        elif event is Event.MAPS:
+            self.mapped.add(os.path.realpath(path))
+        elif event in (Event.OVERWRITES, Event.REMOVES):
             is_removal = event is Event.REMOVES
-            real = file_events.real_path(path, follows_link=not is_removal)
-            if real not in self.changed and self.is_complete and os.path.isfile(real):
-                status = os.stat(real)
-                self.replaced[real] = Stamp(status.st_mtime_ns, status.st_size)
-            self.note_change(real, is_final=is_removal)
-        elif self.finished:
+            self.note_change(file_events.real_path(path, follows_link=not is_removal), is_final=is_removal)
+        elif event is Event.READS and self.finished:
             real = os.path.realpath(path)
             for training in self.finished:
                 if real in training.unchanged:
                     training.read.add(real)
 
-    def emptied_since(self, time_ns: int) -> list[str]:
-        """Return the files that an earlier process has written after this time, and that this one has made shorter."""
-        newer = ((path, it.size) for path, it in self.replaced.items() if time_ns < it.written_ns < self.began_ns)
-        return [path for path, size in newer if size > (os.path.getsize(path) if os.path.isfile(path) else 0)]
+    def note_if_temporary(self, folder: str) -> bool:
+        """Return whether `tempfile` is about to make this folder."""
+        is_temporary = any(frames.module_of(frame) == "tempfile" for frame in islice(frames.stack(), 16))
+        if is_temporary:
+            self.temporary = {*filter(os.path.isdir, self.temporary), os.path.realpath(folder)}
+        return is_temporary
 
     def _note_folder(self, path: str) -> None:
-        if os.path.basename(path) == "__pycache__":
+        if os.path.basename(path) == "__pycache__" or self.note_if_temporary(path):
             return
         site = _site_of_call()
         real = os.path.realpath(path)

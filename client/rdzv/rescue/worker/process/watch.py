@@ -6,27 +6,22 @@ import os
 import re
 import time
 import zlib
-from collections.abc import Container
 from functools import partial
 
 from rdzv.api import worker
 from rdzv.compat import frames
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue.observer import GraphPart, Watch, spelled
 from rdzv.rescue.storage import posting
 from rdzv.rescue.storage.places.folder import Folder
 from rdzv.rescue.worker import launcher_link
-from rdzv.rescue.worker.process import headers, sources, timers
+from rdzv.rescue.worker.process import sources, timers
 from rdzv.rescue.worker.process.open_files import OpenFiles
 from rdzv.state import policy
 from rdzv.state.clock import work_time
 
 REST = 300  # times the cost of a look, until the next one
 REST_MAX_S = 2.5  # a single costly look, with a search of the heap, must not delay the next for longer
-EMPTIED = (
-    'steps write to {}, which the script opens with "w" or deletes. A restart that does so again loses the earlier '
-    'rows. Keep the file, and open it with "a"'
-)
 CLOCK = (
     "{} is a reading of a monotonic clock, and a rescue can carry it. On another host it is wrong by the difference of "
     "their uptimes. Use time.time()"
@@ -41,9 +36,7 @@ class ProcessWatch:
         self._is_loop = is_loop
         self._folder = folder
         self._files = OpenFiles()
-        self._headers: list[str] | None = None
-        self._sizes: dict[str, int] = {}  # of the emptied files, when they were found
-        self._settled: set[str] = set()  # files and values that need no further line
+        self._settled: set[str] = set()  # values that need no further line
         self._due_at = 0.0
 
     def before_saving(self, graph: Watch | None, *, is_audit: bool) -> None:
@@ -59,27 +52,11 @@ class ProcessWatch:
         try:
             self._files.search(is_audit=is_audit)
             self._files.flush(followed)
-            self._name_files(followed)
             if graph is not None:
                 self._name_timers(graph)
         except Exception:  # noqa: BLE001  a script may have any kind of object, and its rescue does not need these lines
             launcher_link.log.debug("rdzv: cannot look at the script's files and timers", exc_info=True)
         self._due_at = time.monotonic() + min(REST * (work_time() - began), REST_MAX_S)
-
-    def _name_files(self, followed: Container[int]) -> None:
-        if self._headers is None:
-            self._headers = []
-            for frame in sources.running():
-                self._headers += headers.emptied_by(frame)
-            self._sizes |= {path: 0 for path in self._headers if not os.path.exists(path)}
-        paths = {*self._headers, *self._files.emptied(followed)}
-        for path in sorted(paths - self._settled):
-            with suppress(OSError):
-                size = os.stat(path).st_size
-                if size > self._sizes.setdefault(path, size):
-                    self._settled.add(path)
-                    if not self._files.is_of_library(path):
-                        print_once(self._folder, EMPTIED.format(path))
 
     def _name_timers(self, graph: Watch) -> None:
         running = tuple(dict.fromkeys(map(frames.file_of, sources.running())))

@@ -66,6 +66,7 @@ class Store(ABC):
         self.before_copy: Callable[[], object] = lambda: None  # it never returns if the last update must not count
         self.at_break: Callable[[], object] = lambda: None  # the same for unsaved steps, which all ranks then report
         self.count_step: Callable[[int], object] = id  # stands for `skip_update` and `skip_step` in the `quiet_steps`
+        self.at_give_up: Callable[[], object] = bool
         self.is_odd = False  # this rank's weights differ from those of the majority
         self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
         launcher_link.arm(self, str(folder.stem))
@@ -215,6 +216,7 @@ class Store(ABC):
         launcher_link.name_obstacle(why)
         self._has_given_up = True
         self.close()
+        self.at_give_up()
 
     def close_together(self) -> None:
         """Return when all ranks have closed their stores. Call it before any rank goes on for its handler of SIGTERM.

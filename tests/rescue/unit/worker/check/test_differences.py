@@ -14,12 +14,11 @@ pytestmark = pytest.mark.usefixtures("gradients")
 unseen = threading.local()  # no rescue carries its attributes
 
 
-def alerts_after_a_resume(job, run):
+def after_a_failure(job, run):
     unseen.is_resumed = False
     job.fail(run, Script(("backward", 4)))
     unseen.is_resumed = True
-    run(Script())
-    return job.said("differs")
+    return run
 
 
 def averaging(update):
@@ -38,14 +37,13 @@ def test_a_frozen_average_is_named_however_slowly_it_has_moved(job, is_counted):
         if not unseen.is_resumed:
             (slow if is_counted else slow.data).lerp_(fast, 1e-6)
 
-    [alert] = alerts_after_a_resume(job, averaging(update))
+    alert = job.steps_aside(after_a_failure(job, averaging(update)), Script())
     assert "in state that feeds no step: step 4 on rank 0 no longer changes `average.weight`." in alert
-    assert not job.said("checked")
 
 
 def test_an_average_with_other_values_is_named(job):
     run = averaging(lambda slow, fast: slow.lerp_(fast, 0.9 if unseen.is_resumed else 0.1))
-    [alert] = alerts_after_a_resume(job, run)
+    alert = job.steps_aside(after_a_failure(job, run), Script())
     assert "leaves other values in `average.weight`" in alert
 
 
@@ -56,5 +54,5 @@ def test_a_tensor_of_times_is_no_difference(job):
             script.learn(batch)
             seconds += 9.0 if unseen.is_resumed else 0.1
 
-    assert not alerts_after_a_resume(job, run)
+    after_a_failure(job, run)(Script())
     assert job.said("checked") == ["steps 4 and 5 are the same as before the failure"]

@@ -69,15 +69,13 @@ def test_the_end_of_an_epoch_is_not_repeated_for_the_check(job):
         ("settings", "has other settings (lr=0.1, not lr=0.4)"),
     ],
 )
-def test_an_alert_names_the_first_difference_and_the_training_goes_on(job, part, text):
+def test_the_job_steps_aside_for_the_first_difference(job, part, text):
     run = trains_with(lambda count: {part: count})
     job.fail(run, Script(("backward", 4)))
-    run(second := Script())
-    [alert] = job.said("differs")
+    alert = job.steps_aside(run, second := Script())
     assert alert.startswith(f"the resume differs in the computation: step 4 on rank 0 {text}")
     assert "The likely cause is" in alert
-    assert second.state.step == 6
-    assert not job.said("checked", "unfit")
+    assert second.state.step <= 4
 
 
 @pytest.mark.parametrize("part", ["input", "loss", "gradients"])
@@ -93,7 +91,8 @@ def test_a_difference_of_rounding_is_no_alert(job, part):
     ("is_retry", "before", "is_alert"),
     [(True, math.nan, False), (True, math.inf, False), (True, 2.0, True), (False, math.nan, True)],
 )
-def test_only_a_retry_may_cure_a_loss_that_was_not_finite(job, gradients, is_retry, before, is_alert):
+def test_only_a_retry_may_cure_a_loss_that_was_not_finite(job, gradients, monkeypatch, is_retry, before, is_alert):
+    monkeypatch.setenv(variables.RESCUE_JOB, json.dumps({"is_inexact": True}))
     job.fail(trains_with(lambda count: {"loss": before if count == 5 else 1}), Script(("backward", 4)))
     gradients[Word.IS_RETRY] = is_retry
     trains_with(lambda _: {})(Script())
@@ -101,11 +100,10 @@ def test_only_a_retry_may_cure_a_loss_that_was_not_finite(job, gradients, is_ret
     assert bool(job.said("checked")) is not is_alert
 
 
-def test_a_retry_with_another_input_is_an_alert(job, gradients):
+def test_a_retry_with_another_input_steps_aside(job, gradients):
     job.fail(trains_with(lambda count: {"input": math.nan if count == 5 else 1}), Script(("backward", 4)))
     gradients[Word.IS_RETRY] = 1
-    trains_with(lambda _: {})(Script())
-    assert "step 5 on rank 0 has another input" in job.said("differs")[0]
+    assert "step 5 on rank 0 has another input" in job.steps_aside(trains_with(lambda _: {}), Script())
 
 
 @pytest.mark.parametrize(("kernels", "is_rounding"), [("gpu", True), ("cpu", False), ("deterministic", False)])
@@ -131,10 +129,10 @@ def test_a_value_that_cannot_be_carried_is_named_once_and_the_rescue_stays_on(jo
     assert "the resume is checked" in line
 
 
-def test_if_it_matters_the_job_goes_back_to_its_checkpoint(job):
+def test_if_it_matters_the_job_steps_aside(job):
     run = with_a_generator(matters=True)
     job.fail(run, Script(("backward", 4)))
-    assert "The likely cause is `script.noise`" in job.goes_back(run, Script())
+    assert "The likely cause is `script.noise`" in job.steps_aside(run, Script())
     run(third := Script())
     run(plain := Script())
     assert third.result()[0] == plain.result()[0]
@@ -158,7 +156,7 @@ def test_an_extension_below_many_wrappers_is_named(job, caplog):
     assert ".env.env` (memory of a compiled extension) is not carried" in caplog.text
 
 
-def test_the_memory_of_an_extension_is_named_and_alone_sends_no_job_back(job, caplog):
+def test_the_memory_of_an_extension_is_named(job, caplog):
     def run(script):
         script.simulator = hashlib.blake2b()
         for _, batch in rdzv.batches(script.state, script.loader):
@@ -167,8 +165,7 @@ def test_the_memory_of_an_extension_is_named_and_alone_sends_no_job_back(job, ca
 
     job.fail(run, Script(("backward", 4)))
     assert "`script.simulator` (memory of a compiled extension) is not carried" in caplog.text
-    run(Script())
-    assert "`script.simulator`" in job.said("differs")[0]
+    assert "`script.simulator`" in job.steps_aside(run, Script())
 
 
 def test_loggers_locks_files_and_tokenizers_get_no_line(job, caplog, tmp_path):
@@ -261,8 +258,11 @@ def test_what_the_check_catches_without_the_observer(job, monkeypatch, name):
 
     monkeypatch.setattr(Variables, "read", without_it)
     job.fail(with_all_kinds, Script(("backward", 5)))
-    with_all_kinds(Script())
-    assert bool(job.said("differs")) is (name in CAUGHT)
+    if name in CAUGHT:
+        assert job.steps_aside(with_all_kinds, Script()).startswith("the resume differs")
+    else:
+        with_all_kinds(Script())
+        assert job.said("checked")
 
 
 @pytest.mark.parametrize("width", [1, 2, 3, 4, 8, 16, 64])

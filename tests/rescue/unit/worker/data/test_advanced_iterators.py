@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv.api import worker
 from rdzv.rescue.worker.data.cursors import cursor_of
 from tests.rescue.unit.worker.loop_job import Script
 from tests.rescue.unit.worker.scripts import advanced, endless, lines
@@ -84,11 +85,10 @@ def test_a_rescue_that_the_iterator_has_passed_is_not_used(job, source):
         run(Script())
 
 
-def test_data_with_another_seed_gets_an_alert_and_keeps_the_rescue(job):
+def test_data_with_another_seed_steps_aside(job):
     run = partial(train, make=lambda start: (row for row in ROWS + start), has_epochs=False)
     job.fail(run, Script(("backward", 6)))
-    run(Script())
-    assert "has another input" in job.said("differs")[0]
+    assert "the resume differs" in job.steps_aside(run, Script())
 
 
 @pytest.mark.parametrize("step", [6, 10])
@@ -102,7 +102,7 @@ def test_an_iterable_that_is_cut_at_the_checkpoint_is_not_skipped_again(job, ste
                 torch.save(script.model.state_dict(), "last.pt")
 
     job.fail(run, Script(("backward", step)))
-    job.goes_back(partial(run, start=4), Script(), "begins at another batch|has ended before its batch 9")
+    assert f"has another batch {step - 1}" in job.steps_aside(partial(run, start=4), Script())
     run(last := Script(), start=4)
     assert last.state.step == 8
 
@@ -199,7 +199,8 @@ def train_rows(script, make):
 
 
 @pytest.mark.parametrize("make", [rows_from, lambda start: advanced(rows_from(0), start)])
-def test_counters_show_the_position_of_items_without_a_seed(job, make):
+def test_counters_show_the_position_of_items_without_a_seed(job, monkeypatch, make):
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"is_inexact": true}')
     run = partial(train_rows, make=make)
     job.fail(run, Script(("backward", 7)))
     run(second := Script())
@@ -209,12 +210,11 @@ def test_counters_show_the_position_of_items_without_a_seed(job, make):
 def test_a_search_that_has_passed_the_position_trains_no_step(job):
     run = partial(train_rows, make=lambda start: advanced(rows_in_epochs(), start))
     job.fail(run, Script(("backward", 7)))
-    job.goes_back(run, second := Script(), "`source` on rank 0 has passed its batch 6")
+    assert "`source` begins elsewhere on rank 0" in job.steps_aside(run, second := Script())
     assert second.trained == []
 
 
-def test_a_search_without_any_evidence_gets_a_warning(job, caplog):
+def test_a_search_without_any_evidence_steps_aside(job):
     run = partial(train_rows, make=lambda start: advanced(rows_without_counters(), start))
     job.fail(run, Script(("backward", 7)))
-    run(Script())
-    assert "its last item before the failure is not among its first 6" in caplog.text
+    assert "its last item before the failure is not among its first 6" in job.steps_aside(run, Script())

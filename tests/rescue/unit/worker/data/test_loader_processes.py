@@ -154,7 +154,7 @@ def test_what_cannot_be_carried_is_named_and_sends_the_job_back_if_it_matters(
     assert (named := LEFT_OUT.get(kind, "`dataset.calls`")) in caplog.messages[0]
     assert "not carried" in caplog.text
     if kind in ("mosaic", "advancing"):
-        assert named in job.goes_back(run, Script())
+        assert named in job.steps_aside(run, Script())
     else:
         job.resume(run, ("backward", 20))
 

@@ -145,8 +145,8 @@ def test_a_generator_that_the_script_has_moved_is_not_skipped_twice(job, caplog,
 def test_a_source_that_cannot_begin_again_sends_the_job_back_before_it_trains(job):
     run = partial(train, make=lambda: map(torch.clone, behind_generator()))
     job.fail(run, Script(KILL))
-    line = job.goes_back(run, second := Script())
-    assert "because the script's checkpoint has moved it too. It was restored by its sampler." in line
+    line = job.steps_aside(run, second := Script())
+    assert "has another batch 4. It was restored by its sampler." in line
     assert second.trained == []
     run(third := Script())
     assert third.trained == list(range(2, BATCHES))
@@ -168,21 +168,23 @@ class UnseededNoise(StatefulLoader):
 
 
 @pytest.mark.parametrize("make", [lambda: DataLoader(Rows(), 2, sampler=Unseeded()), lambda: UnseededNoise(Rows())])
-def test_data_without_a_seed_gets_a_warning_and_keeps_its_place(job, caplog, make):
+@pytest.mark.parametrize("is_inexact", [False, True])
+def test_data_without_a_seed_steps_aside_or_keeps_its_place(job, monkeypatch, make, is_inexact):
+    monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"is_inexact": is_inexact}))
     run = partial(train, make=make)
     job.fail(run, Script(KILL))
-    run(second := Script())
-    assert second.state.step == BATCHES
-    assert "without a fixed seed" in job.said("differs")[0]
-    assert lines(caplog) == []
+    if is_inexact:
+        run(second := Script())
+        assert second.state.step == BATCHES
+    assert "without a fixed seed" in (job.said("differs")[0] if is_inexact else job.steps_aside(run, Script()))
 
 
 def test_a_named_value_gets_no_repair_and_round_1_states_that_cost(job, caplog):
     run = partial(train, make=REPAIRED["a state without a position"], leaves_out=True)
     job.fail(run, Script(KILL))
     [line] = lines(caplog)
-    assert line.endswith("the job goes back to the script's checkpoint; --rescue-inexact would train on")
-    assert "`noise`, which no rescue has" in job.goes_back(run, Script())
+    assert line.endswith("If it differs, --rescue will step aside")
+    assert "`noise`, which no rescue has" in job.steps_aside(run, Script())
     assert "read again" not in caplog.text
 
 
@@ -291,12 +293,10 @@ class LateDraws:
             yield int(torch.randint(2 * BATCHES, ()))
 
 
-def test_a_sampler_that_draws_during_the_training_keeps_its_resume(job):
+def test_a_sampler_that_draws_during_the_training_steps_aside(job):
     run = partial(train, make=lambda: DataLoader(Rows(), 2, sampler=LateDraws(), num_workers=1))
     job.fail(run, Script(("backward", 7)))
-    run(second := Script())
-    assert len(second.trained) == 2
-    assert job.said("differs")
+    assert "has another batch" in job.steps_aside(run, Script())
 
 
 class UnseededShards(IterableDataset):
@@ -307,11 +307,10 @@ class UnseededShards(IterableDataset):
 
 
 @pytest.mark.parametrize("step", [7, pytest.param(9, id="at the end of a shard")])
-def test_shards_in_another_order_get_a_warning(job, caplog, step):
+def test_shards_in_another_order_step_aside(job, step):
     run = partial(train, make=lambda: DataLoader(UnseededShards(), 2))
     job.fail(run, Script(("backward", step)))
-    run(Script())
-    assert "its shuffle has no fixed seed" in caplog.text
+    assert "its shuffle has no fixed seed" in job.steps_aside(run, Script())
 
 
 @pytest.mark.parametrize("kind", [DataLoader, PassingLoader])

@@ -75,7 +75,7 @@ def test_these_items_differ(one, other):
         ("run-270104-1601", "run-270104-1602"),
         (f"run-{NOW - 1}", f"run-{NOW}123"),
         (1799075094, 1799075095.5),
-        ([1], [2]),
+        ({"out": f"runs/{TODAY}-160137"}, {"out": f"runs/{TODAY}-160201"}),
         (object(), object()),
     ],
 )

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 
 import pytest
 
-import rdzv
 from rdzv.rescue.worker.process import watch
 from rdzv.rescue.worker.process.open_files import OpenFiles
 from tests.rescue.unit.worker.loop_job import Script
@@ -50,11 +49,10 @@ def loop(job, tmp_path, request):
 
 def lines_of(caplog):
     assert "cannot look" not in caplog.text
-    return [line for line in caplog.messages if "steps write" in line or "monotonic" in line or "parameter" in line]
+    return [line for line in caplog.messages if "empties the log" in line or "monotonic" in line or "parameter" in line]
 
 
 APPENDS = "with open(path, 'a') as file: file.write('row')"
-JOINED = "(Path(os.path.join('.', '.')) / (f'rows-{script.start}' + '.csv'))"
 TIMER = """class Timer:
     def __init__(self): self.due_at = tick() + 600
     def is_due(self): return tick() > self.due_at
@@ -63,9 +61,7 @@ NAMED = {
     "a buffered file": ("rows.csv", "rows = keep(open('rows.csv', 'w'))", "rows.write('row')"),
     "a CSV writer": ("rows.csv", "rows = csv.writer(keep(Path('rows.csv').open('w+')))", "rows.writerow([i])"),
     "a binary file": ("rows.bin", "rows = keep(open('rows.bin', 'wb'))", "rows.write(b'row')"),
-    "a header": ("rows.csv", "rank = 0\npath = 'rows.csv'\nif rank == 0:\n with open(path, 'w'): pass", APPENDS),
-    "a joined header": ("rows-0.csv", f"{JOINED}.write_text('header')", APPENDS.replace("path", JOINED)),
-    "a deleted file": ("rows.csv", "path = 'rows.csv'\nif os.path.exists(path): os.remove(path)", APPENDS),
+    "logging": ("log", "log = keep(logging.FileHandler('log', 'w'))", "log.handle(logging.makeLogRecord({}))"),
     "a timed save": ("`last`", "last = time.monotonic()", "now = tick()\nif now - last > 600:\n save()\n last = now"),
     "an interval": ("`last`", "last = tick()", "if tick() - last > 600:\n print(i)\n last = tick()"),
     "an argument": ("`last`", "last = tick()\ndef is_due(at): return tick() > at + 600", "if is_due(last): save()"),
@@ -78,7 +74,6 @@ SILENT = {
     "no step writes": ("rows = keep(open('rows.csv', 'w'))\nrows.write('header')", "rows.flush()"),
     "written whole": ("", "Path('rows.csv').write_text('row' * i)"),
     "a guarded header": ("path = 'rows.csv'\nif not os.path.exists(path):\n with open(path, 'w'): pass", APPENDS),
-    "logging": ("log = keep(logging.FileHandler('log', 'w'))", "log.handle(logging.makeLogRecord({}))"),
     "a temporary file": ("rows = keep(tempfile.NamedTemporaryFile('w', dir='.'))", "rows.write('row')"),
     "a printed timer": ("last = tick()", "took = tick() - last\nlast = tick()\nprint(1 / took if took > 0 else 0)"),
     "a slow step": ("last = tick()", "if tick() - last > 600: print('slow')\nlast = tick()"),
@@ -105,27 +100,6 @@ def test_a_harmless_one_gets_no_line(loop, caplog, case):
     caplog.set_level("DEBUG", "rdzv.rescue")
     loop(*SILENT[case])(Script())
     assert lines_of(caplog) == []
-
-
-class Trainer:
-    def __init__(self, *, resume):
-        self.resume = resume
-        self.rows = Path("rows.csv")
-        if self.rows.exists() and not self.resume:
-            self.rows.unlink()
-
-    def train(self, script):
-        for _ in rdzv.epochs(script.state, range(2)):
-            for _, batch in rdzv.batches(script.state, script.loader):
-                script.learn(batch)
-            with self.rows.open("a") as file:
-                file.write("row")
-
-
-@pytest.mark.parametrize(("resume", "count"), [(False, 1), (True, 0)])
-def test_a_file_that_a_constructor_deletes_is_named_after_its_first_row(job, caplog, resume, count):
-    job.fail(Trainer(resume=resume).train, Script(("backward", 8)))
-    assert sum("rows.csv" in line for line in lines_of(caplog)) == count
 
 
 @pytest.mark.parametrize("in_each_epoch", [False, True])
@@ -160,7 +134,7 @@ def test_a_replaced_parameter_is_named_when_that_happens(job, loop, caplog, is_a
     (line,) = lines_of(caplog)
     assert "`state.model.0.weight` (a new parameter;" in line
     if not is_at_top:
-        assert "`state.model.0.weight`" in job.goes_back(train, Script())
+        assert "`state.model.0.weight`" in job.steps_aside(train, Script())
 
 
 def test_an_old_log_is_found_between_audits_and_a_checkpoint_is_left_alone(tmp_path):

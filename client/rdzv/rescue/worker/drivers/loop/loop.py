@@ -188,7 +188,7 @@ class ResumableLoop:
         run = self.run
         checkpoint = self._checkpoint = OwnCheckpoint(run, self.declared, self.caller, iterable, has_epochs=has_epochs)
         run.data_lengths = {name: samples for name, (samples, _) in checkpoint.loaders.items() if samples is not None}
-        run.note_checkpoint(is_loaded=checkpoint.loaded.is_checkpoint)
+        run.resumption.has_checkpoint = checkpoint.loaded.is_checkpoint
         resumer = None
         if (saved := run.resumed) is not None:
             resumer = (ReplayingResumer if saved.has_old_format else LoopResumer)(run, saved, self.declared)
@@ -312,7 +312,6 @@ class ResumableLoop:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
         self.steps.evaluations.end()
         self._pass_caller = caller
-        self._saves.end_early()
         meter.present.note_epoch()
         self.place.reads_model |= self.steps.has_used_model
         scopes = self._scopes
@@ -336,7 +335,8 @@ class ResumableLoop:
         if not is_earlier and scopes.outer is not None:
             scopes.keep_start(resumer)
         if resumer is not None and not is_earlier:
-            file_events.stop()
+            assert self.run.file_check is not None
+            self.run.file_check.end_top()
             iterable = resumer.begin_pass(iterable)
             self.shift = resumer.shift
         self.run.at_top()
@@ -483,7 +483,6 @@ class ResumableLoop:
         if is_boundary:
             self._batch_sample = present.last[-1].sample
             run.iterators.note_next(script_iterators.ITERABLE, present)
-        run.check.note_position(batch, present.index - 1)
         if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
             run.check.note_batch(batch)
             if is_boundary:
@@ -612,7 +611,7 @@ class ResumableLoop:
             if self._expected is not None:
                 self.run.check.note_early_end()
         if self._expected is not None and (batch is END or batch_marks.has_other_tensors(self._expected, batch)):
-            self.run.resume_check.note_other_batch()
+            self.run.resume_check.note_other_batch(self.steps.count + 1)
         return batch
 
 

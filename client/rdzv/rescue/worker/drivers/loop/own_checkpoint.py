@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection
 from dataclasses import replace
 from types import FrameType
@@ -33,7 +32,7 @@ NOT_FINITE = (
 
 def shifted_by(names: Collection[str]) -> str:
     """Return how these variables have moved the script's position. Empty: there are none."""
-    return SHIFTED.format(listed([f"`{name}`" for name in sorted(names)])) if names else ""
+    return SHIFTED.format(listed([name if " " in name else f"`{name}`" for name in sorted(names)])) if names else ""
 
 
 class OwnCheckpoint:
@@ -51,7 +50,7 @@ class OwnCheckpoint:
         loaded = Loaded(step=None, updates=0, start=None if numbers is None else numbers.start)
         with run.starting():
             self.loaders = loaders.outlines(caller, iterable)
-            self.offsets = offsets.read(caller) if has_epochs else {}
+            self.offsets = offsets.read(caller, run.length) if has_epochs else {}
             step = saved_step_of(declared, run.record)
             taken = run.record.fields.get("taken", {}).get(str(step), {})
             loaded = replace(loaded, step=step, updates=declared.counted_updates(), taken=taken)
@@ -124,4 +123,4 @@ class OwnCheckpoint:
             line = NOT_FINITE.format(checkpoint, resumer.step, self._run.folder.stem)
             launcher_link.alert(WEIGHTS, line)
             launcher_link.send(messages.Diverged(line))
-        threading.Event().wait()  # a script could catch any exception, and train
+        launcher_link.wait_for_stop()

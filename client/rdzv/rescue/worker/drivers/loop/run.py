@@ -25,19 +25,14 @@ from torch.utils.data import DataLoader
 
 from rdzv.api import reporting, stopping, worker
 from rdzv.compat import torch_private
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue.observer import GraphPart
-from rdzv.rescue.storage import posting
 from rdzv.rescue.storage.core.label import Seal
-from rdzv.rescue.storage.errands import GiveUp
-from rdzv.rescue.storage.mover_calls import key_of
-from rdzv.rescue.storage.places import slots
 from rdzv.rescue.worker import launcher_link, messages, resuming, run
 from rdzv.rescue.worker.adapter import Adapter
 from rdzv.rescue.worker.budget import meter
 from rdzv.rescue.worker.capture.large_state import UPDATED
 from rdzv.rescue.worker.check.carried import CarriedTensors
-from rdzv.rescue.worker.check.differences import Part
 from rdzv.rescue.worker.drivers.loop.agreement import Agreement
 from rdzv.rescue.worker.drivers.loop.boundary import Boundary, Reading
 from rdzv.rescue.worker.drivers.loop.channel import LAST_VOTES_S, SideChannel, open_channel
@@ -45,7 +40,6 @@ from rdzv.rescue.worker.guards import replicas
 from rdzv.rescue.worker.identity.record import Record
 from rdzv.rescue.worker.replica_groups import Ballot
 from rdzv.rescue.worker.resume_check import CHECKED_STEPS
-from rdzv.rescue.worker.resumption import go_back
 from rdzv.rescue.worker.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.worker.sharing import Sharing
 from rdzv.rescue.worker.stores.slots import pace
@@ -338,8 +332,8 @@ class LoopRun(run.Run):
         resume.expected = next_marks
         left_out = self.left_out
         resume.lacks_value = lambda: left_out.has_changed
-        if resume.is_of_this_job and self.resumption.may_go_back():
-            resume.reject = lambda finding: go_back(f"the resume differs in {Part.POSITION.value}: {finding}")
+        resume.is_strict = resume.is_of_this_job and not self._job.is_inexact
+        resume.doubt = self.resumption.doubt
 
     def note_reading(self, seconds: float) -> None:
         """Add the time for which a resume would read data again to the stated cost of a failure."""
@@ -362,9 +356,6 @@ class LoopRun(run.Run):
         self.check.forget()
         self._processes.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
-
-    def note_checkpoint(self, *, is_loaded: bool) -> None:
-        self._has_checkpoint = is_loaded
 
     def allow_end(self) -> None:
         """The loop may end without a new step, because the script's own state or stop may have been its last one."""
@@ -462,19 +453,6 @@ class LoopRun(run.Run):
         self.gap.close()
         self.submit()
         return self._agreement is not None and self._agreement.together(call)
-
-    def _give_up(self, why: str) -> None:
-        """Earlier boundaries would soon be older than the script's checkpoint."""
-        if self.store is not None and self.store.is_armed:
-            self.store.give_up(why)
-            self.record.update(is_refused=True)
-            with suppress(OSError):
-                for slot in slots.of_this_worker():
-                    shard = slot.label()
-                    if shard is None or key_of(shard.training) not in self._start.later.keys:
-                        slot.free()
-            if self.record.is_kept:
-                posting.post(GiveUp(os.fsencode(self.folder.stem), ".pt"))
 
     # ------------------------------------------------------------------------- `Training`, beside the training thread
 

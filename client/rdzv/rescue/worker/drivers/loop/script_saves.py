@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import torch
 
 from rdzv.api import reporting
-from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.contract import Facts
 from rdzv.rescue.worker.data.script_iterators import Iterators
 from rdzv.rescue.worker.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.worker.drivers.loop.steps import StepWatch
@@ -18,14 +18,11 @@ from rdzv.rescue.worker.files import room, torn_saves
 from rdzv.rescue.worker.identity import fingerprints
 from rdzv.rescue.worker.identity.record import Record
 from rdzv.rescue.worker.run import Run
+from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.rescue.worker.torch_hooks import TorchHooks
 
 SAVES_MAX = 128  # keys that the record has. A sharded save has two
 SAVED_FILES_MAX = 32
-SAVES_EARLY = (
-    "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
-    "Save at the end of the epoch"
-)
 
 
 def weight_keys(declared: DeclaredTraining) -> list[str]:
@@ -77,7 +74,6 @@ class ScriptSaves:
         self._declared = declared
         self._steps = steps
         self._noted_step: int | None = None
-        self._has_saved_early = False
 
     def follow(self, hooks: TorchHooks) -> None:
         hooks.replace(torch, "save", self._save)
@@ -92,12 +88,6 @@ class ScriptSaves:
             others = [(file, of_step) for file, of_step in known.items() if file != path][1 - SAVED_FILES_MAX :]
             record.update(saved_files=dict(others) | ({} if step is None else {path: step}))
 
-    def end_early(self) -> None:
-        """Call this when a pass begins."""
-        if self._has_saved_early:
-            launcher_link.log.warning("rdzv: %s", SAVES_EARLY)
-        self._has_saved_early = False
-
     def _save(self, stock: Callable[..., None], /, obj: Any, f: Any, *more: Any, **named: Any) -> None:
         """Stands for `torch.save`. An early call keeps the file that the beginning of the epoch has written before."""
         run = self._run
@@ -107,7 +97,8 @@ class ScriptSaves:
             is_path = isinstance(f, str | os.PathLike)
             if is_path and run.file_check is not None and run.file_check.has_saved(f, self.epoch_outside_pass()):
                 return
-            self._has_saved_early |= is_file
+            if is_file:  # it would get later weights
+                run.resumption.require(Facts(changed_at_top=shown(str(f if is_path else getattr(f, "name", "a file")))))
         elif run.record.is_kept and is_file:
             self._note_weights(step)
             self.counts.at_save(step)

@@ -49,7 +49,7 @@ class Checkpoints:
         last = self._last
         if last is None or not record.is_kept:
             return
-        if last.can_resume:
+        if last.can_resume and not record.fields.get("is_refused"):
             record.add_checkpoint(last.path, is_finite=last.is_finite)
         if self.best_path is not None and (path := self.best_path()):
             path = os.path.abspath(path)

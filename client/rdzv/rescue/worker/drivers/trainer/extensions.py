@@ -90,38 +90,18 @@ class Loaders(Protocol):
         """Call this after `begin`, and again with new loaders. `parts_of` returns the attributes of a loader that its
         trainer does not restore."""
 
+    def doubt(self, text: str) -> None:
+        """Report that the data may go on elsewhere. This returns only if the job trains on."""
+
     def forget(self, loaders: list[Any]) -> None:
         """Call this before the trainer replaces them."""
 
     def begin_epoch(self) -> bool:
         """Call this after hooks such as `on_epoch_begin`. Return whether the training has changed the data by now."""
 
-    @property
-    def checks_position(self) -> bool:
-        """Whether the next batch should come from `fetch`."""
-
-    def fetch(self, source: Source, index: int) -> Any:
-        """Return the batch with this index in its epoch, from a loader that the trainer has restored by its state.
-
-        One at a wrong position is read again. If that fails, the worker ends. Raises StopIteration.
-        """
-
     def gather(self, mine: Any) -> list[Any]:
         """Return a value of all ranks for a `SharedReader`, such as the seed of the epoch's order. Ranks whose shards
         are elsewhere have None. The list follows a change of those."""
-
-
-class Source(Protocol):
-    """The batches of a trainer's present epoch."""
-
-    def take(self) -> Any:
-        """Return the next batch. Raises StopIteration."""
-
-    def begin_again(self) -> None:
-        """Go to the first batch."""
-
-    def arrive(self) -> None:
-        """Note that the next batch is that of the present step again."""
 
 
 class Files(Protocol):

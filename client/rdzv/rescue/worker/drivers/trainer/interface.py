@@ -48,6 +48,10 @@ class TrainerRescue(Protocol):
         """Whether steps are being saved. If not, the adapter need not read its position."""
 
     @property
+    def is_off(self) -> bool:
+        """Whether the job has printed that it cannot save this training. The adapter must then change nothing."""
+
+    @property
     def exports(self) -> bool:
         """Whether the adapter must call `export` after the first step. It is known after `resume`."""
 

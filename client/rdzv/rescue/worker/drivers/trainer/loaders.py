@@ -15,8 +15,6 @@ from rdzv.rescue.worker.budget import meter
 from rdzv.rescue.worker.data import samplers
 from rdzv.rescue.worker.data.processes import ProcessStates
 from rdzv.rescue.worker.data.trainer_data import PARTS, TrainerData
-from rdzv.rescue.worker.drivers.trainer.extensions import Source
-from rdzv.rescue.worker.drivers.trainer.position_repair import PositionRepair
 from rdzv.rescue.worker.drivers.trainer.stream_time import StreamTime
 from rdzv.rescue.worker.run import Run
 from rdzv.rescue.worker.saved_step import RankRow
@@ -32,7 +30,6 @@ class TrainerLoaders:
         self._streams = StreamTime(run)
         self._table: exchange.RankStates | None = None  # of the last `gather`
         self._gathered: list[Any] = []
-        self._repair: PositionRepair | None = None  # until the first batch after the replayed step
 
     @meter.metered
     def follow(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
@@ -45,16 +42,16 @@ class TrainerLoaders:
             return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
 
         if self._data is None:
-            recorded = None if saved is None else run.check.recorded_batches(saved.step + 1)
             is_resized = saved is not None and saved.size != exchange.size()
             state = DataState({}, is_foreign=is_foreign, carried=names)
             self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
-            if recorded is not None and run.resumption.may_go_back():
-                self._repair = PositionRepair(recorded, self._data)
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
         self._data.follow(loaders, parts_of)
         self._streams.follow(it for it in loaders if isinstance(it, DataLoader) and "dataset" in parts_of(it))
+
+    def doubt(self, text: str) -> None:
+        self._run.resumption.doubt(text)
 
     def forget(self, loaders: list[Any]) -> None:
         self._processes.forget(loaders)
@@ -67,19 +64,6 @@ class TrainerLoaders:
         rehearsal.note(rehearsal.EPOCH)
         self.plan_step(is_read=True)
         return self._data is not None and self._data.begin_epoch()
-
-    @property
-    def checks_position(self) -> bool:
-        return self._repair is not None and not self._run.left_out.has_changed
-
-    def fetch(self, source: Source, index: int) -> Any:
-        repair = self._repair
-        assert repair is not None
-        if self._run.resumed is not None:
-            return repair.fetch_replayed(source, index)
-        batch = repair.fetch(source, index)
-        self._repair = None
-        return batch
 
     def gather(self, mine: Any) -> list[Any]:
         if not self._run.is_armed:

@@ -161,6 +161,8 @@ class TrainerRun(Run):
             with self.restoring():
                 self._restore.restore_weights()  # for the loss that the replayed step logs
             self.loaders.restore_made()
+            if self.file_check is not None and not self.exports:
+                self.file_check.guard_top()
 
     def save_soon(self) -> None:
         self._is_requested = True
@@ -179,6 +181,10 @@ class TrainerRun(Run):
             return False
         self._end_counting()
         self.end_step()
+        if self.is_off and self._guard is not None:
+            self._guard = None
+            self._guards.close()
+            self.stops.withdraw()
         if self.files.checkpoints.is_unsettled:
             self.files.checkpoints.settle(self.record)
         self._may_end = must_save
@@ -211,6 +217,8 @@ class TrainerRun(Run):
     def _begin_read_step(self) -> None:
         self.check_weights()
         self._step.reads += 1
+        if self._step.reads == 1 and self.file_check is not None:
+            self.file_check.end_top()
         self.pause()
         if self._step.reads == STEPS_WITHOUT_UPDATE and self.is_replaying:
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
@@ -229,8 +237,6 @@ class TrainerRun(Run):
 
     def note_batch(self, batch: T) -> T:
         self.check.note_batch(batch)
-        if self.is_armed and self._step.reads == 1 and self._step.begins_epoch:
-            self.check.note_first_batch(batch)
         return batch
 
     @meter.metered_unless_resting
@@ -249,8 +255,6 @@ class TrainerRun(Run):
             return
         if self.is_armed:
             self.check.note_update(self.state.optimizers)
-            if self._step.begins_epoch:
-                self.check.note_first_step()
             if self.state.objects.masters is None and self._guard is not None:  # otherwise the update is over
                 self._guard.look_ahead()
             self.state.large.before_update()
@@ -372,6 +376,9 @@ class TrainerRun(Run):
     @contextmanager
     def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
         """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
+        if self.is_off:
+            yield
+            return
         path, began_at = os.path.abspath(path), time.monotonic()
         rehearsal.note(rehearsal.CHECKPOINT)
         self._end_counting()

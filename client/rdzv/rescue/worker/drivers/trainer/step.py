@@ -50,7 +50,3 @@ class Step:
     @property
     def compares_all(self) -> bool:
         return self.is_audit or self.gap > 0
-
-    @property
-    def begins_epoch(self) -> bool:
-        return self.batch.startswith("batch 0 ")

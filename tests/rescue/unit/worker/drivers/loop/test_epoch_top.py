@@ -46,7 +46,7 @@ def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job,
 def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
     monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(lambda it: with_results_of_the_top(it, 30_000), Script(("backward", 8)))
-    assert "`above`" in job.goes_back(lambda it: with_results_of_the_top(it, 30_000), Script())
+    assert "`above`" in job.steps_aside(lambda it: with_results_of_the_top(it, 30_000), Script())
 
 
 def test_another_number_of_batches_is_not_trained(job):
@@ -58,7 +58,7 @@ def test_another_number_of_batches_is_not_trained(job):
                 script.learn(batch)
 
     job.fail(run, Script(("backward", 4)))
-    assert "the iterable of batches()" in job.goes_back(run, Script())
+    assert "the iterable of batches()" in job.steps_aside(run, Script())
 
 
 @dataclass
@@ -136,7 +136,7 @@ def test_rows_that_the_weights_have_decided_are_put_back(job, caplog, kind):
 def test_rows_that_are_too_many_for_that_are_compared_whole(job, monkeypatch, kind):
     monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(run := with_rows(kind), Script(("backward", 9)))
-    assert "`rows`" in job.goes_back(run, Script())
+    assert "`rows`" in job.steps_aside(run, Script())
 
 
 @pytest.mark.slow
@@ -296,7 +296,7 @@ def test_the_temporary_files_that_it_has_chosen_are_found_in_the_new_folder(job)
     job.resume(run, ("backward", 9))
 
 
-def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, caplog, monkeypatch):
+def test_an_inexact_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, caplog, monkeypatch):
     def run(script, rows=6):
         for _ in rdzv.epochs(script.state, range(2)):
             for _ in rdzv.batches(script.state, np.random.permutation(rows)):
@@ -306,7 +306,7 @@ def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, capl
     monkeypatch.setenv(JOB_UID, "first")
     job.fail(run, Script(("backward", 9)))
     monkeypatch.setenv(JOB_UID, "second")
-    monkeypatch.setenv(RESCUE_JOB, json.dumps({"adopted": ["first"]}))
+    monkeypatch.setenv(RESCUE_JOB, json.dumps({"adopted": ["first"], "is_inexact": True}))
     words = []
     monkeypatch.setattr(launcher_link, "send", lambda word, *_, **__: words.append(word))
     run(second := Script(), 7)

@@ -72,8 +72,7 @@ def test_the_check_catches_data_that_depends_on_the_steps(job, framework, kind):
         script.train(framework)
 
     job.fail(train, 3)
-    train(None)
-    assert "has another batch" in job.said("differs")[0]
+    assert "has another batch" in job.steps_aside(train, None)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A trainer whose loader is at a wrong position reads it again, and goes back only if that fails."""
+"""A trainer whose loader is at a wrong position steps aside."""
 
 from functools import partial
 
@@ -70,14 +70,14 @@ def train(script, make, accumulation=1):
 
 @pytest.mark.parametrize("accumulation", [1, slow(2)])
 @pytest.mark.parametrize("loader", [slow(name) if name == "processes" else name for name in LOADERS])
-def test_a_loader_at_another_batch_is_read_again(job, framework, caplog, loader, accumulation):
-    job.resume(partial(train, make=LOADERS[loader], accumulation=accumulation), 4, later=[9])
-    assert "the trainer's loader was at another batch" in caplog.text
+def test_a_loader_at_another_batch_steps_aside(job, framework, loader, accumulation):
+    run = partial(train, make=LOADERS[loader], accumulation=accumulation)
+    job.fail(run, Script(4))
+    assert "has another batch than before" in job.steps_aside(run, Script())
 
 
-def test_a_loader_in_its_place_is_not_read_again(job, framework, caplog):
+def test_a_loader_in_its_place_resumes(job, framework):
     job.resume(partial(train, make=lambda: stateful(ROWS, 2)), 4, later=[12])
-    assert "read again" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -87,12 +87,5 @@ def test_a_loader_in_its_place_is_not_read_again(job, framework, caplog):
         *(pytest.param(*case, marks=pytest.mark.slow) for case in [(11, 1, 0), (12, 1, 0), (13, 1, 0), (6, 2, 1)]),
     ],
 )
-def test_a_stream_keeps_the_batch_that_lightning_has_read_ahead(job, framework, caplog, step, accumulation, workers):
+def test_a_stream_keeps_the_batch_that_lightning_has_read_ahead(job, framework, step, accumulation, workers):
     job.resume(partial(train, make=lambda: stateful(Stream(), 2, num_workers=workers), accumulation=accumulation), step)
-    assert "read again" not in caplog.text
-
-
-def test_the_job_goes_back_if_reading_again_fails(job, framework):
-    run = partial(train, make=lambda: Forgetful(ROWS, 2, shuffle=True, generator=torch.Generator().manual_seed(1)))
-    job.fail(run, Script(4))
-    job.goes_back(run, Script(), "is not at its batch 3. It was restored by its own state, and then by reading")
