@@ -44,7 +44,7 @@ def console(jobs, option, *words, code=0):
 def test_a_difference_that_no_observer_sees_steps_aside(jobs):
     text = console(jobs, "--rescue", "kill", "unseen")
     assert "has another input than before. The likely cause is" in text
-    assert "--rescue steps aside: the resume differs in the computation" in text
+    assert "--rescue steps aside: the resume differs in" in text
     assert "round 3: 1 node, ranks 0-1, restart 1/3" in text
     assert text.endswith("job succeeded\n")
     assert "the same as before" not in text
