@@ -209,7 +209,7 @@ def test_a_failure_after_a_change_keeps_the_new_settings(job, monkeypatch, chang
             patch.setattr(ResumedStep, "size", property(lambda _: 2, lambda *_: None), raising=False)
         else:
             monkeypatch.setenv(worker.JOB_UID, "second")
-            monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"adopted": ["job"]}))
+            monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"adopted": ["job"], "is_inexact": True}))
         job.fail(run, Script(("backward", 7)))
     run(third := Script())
     assert third.trained == list(range(6, 11))

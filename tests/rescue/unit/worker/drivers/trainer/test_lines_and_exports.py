@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from rdzv import ctl
+from rdzv.api import worker
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.data import reading_time
 from rdzv.rescue.worker.drivers.trainer import stream_time
@@ -92,7 +93,8 @@ def test_a_long_reading_of_a_stream_gets_one_line(job, monkeypatch, caplog, trai
     assert caplog.text.count("reads the trainer's stream again") == count
 
 
-def test_data_of_another_length_is_named_with_the_batch(job, caplog):
+def test_data_of_another_length_is_named_with_the_batch(job, caplog, monkeypatch):
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"is_inexact": true}')
     job.fail(partial(with_transformers, data=ROWS[:8]), Script(6))
     with_transformers(Script(), ROWS[:10])
     assert "the data has 10 samples instead of 8" in caplog.text
