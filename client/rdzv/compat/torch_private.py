@@ -36,6 +36,8 @@ sparse_indices, sparse_values = methodcaller("_indices"), methodcaller("_values"
 local_of_distributed = attrgetter("_local_tensor")
 base_of = attrgetter("_base")  # the tensor whose view this is, or None
 
+COMPILERS = ("torch._inductor.", "torch._dynamo.", "torch._functorch.")  # these begin the names of their modules
+
 
 def version(tensor: torch.Tensor) -> int:
     """Return a number that grows when a tensor is changed in place. Changes through `.data`, and those of BatchNorm's

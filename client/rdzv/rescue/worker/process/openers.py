@@ -6,7 +6,7 @@ import enum
 import os
 import sys
 
-from rdzv.compat import frames
+from rdzv.compat import frames, torch_private
 from rdzv.rescue.worker import contract
 from rdzv.rescue.worker.process import set_up
 from rdzv.state import policy
@@ -17,7 +17,8 @@ _PASSING = (
     *("rdzv.rescue.worker.script_files.", "rdzv.rescue.worker.torch_hooks."),
 )
 _WITH_CACHES = (
-    *("torch._inductor.", "torch._dynamo.", "torch._functorch.", "torch.utils.cpp_extension.", "triton.", "numba."),
+    *torch_private.COMPILERS,
+    *("torch.utils.cpp_extension.", "triton.", "numba."),
     *("datasets.", "huggingface_hub.", "filelock.", "rdzv.", "rendezvousd."),
 )
 
