@@ -129,3 +129,25 @@ def test_a_test_with_fewer_nodes_than_the_maximum_names_those_that_it_had(jobs):
     node = jobs.launch("a", "1:4", options=OPTIONS, worker=(), conf={"last_call_timeout": "0.1"})
     assert node.ends() == 0
     assert "self-test passed on only 1 of up to 4 nodes: a" in node.text()
+
+
+@pytest.mark.slow
+def test_a_node_may_join_after_the_first_round(jobs, tmp_path):
+    jobs.daemon()
+    given = {"worker": (), "conf": {"last_call_timeout": "0.1"}, "before": ("env", "-C", str(tmp_path))}
+    first = jobs.launch("a", "1:2", options=[*OPTIONS, "--nproc-per-node=2"], **given)
+    first.prints("round 1")
+    second = jobs.launch("b", "1:2", options=[*OPTIONS, "--nproc-per-node=2"], **given)
+    assert [first.ends(), second.ends()] == [0, 0]
+    assert results(first)["rescue"].endswith("no finished step was lost")
+
+
+@pytest.mark.slow
+def test_a_test_that_does_not_pass_leaves_no_folder(jobs, tmp_path):
+    jobs.daemon()
+    (folder := tmp_path / "run").mkdir()
+    node = jobs.launch("a", "1", options=[*OPTIONS, "--nproc-per-node=2"], worker=(), before=("env", "-C", str(folder)))
+    node.prints("round 2")
+    node.send(signal.SIGTERM)
+    assert node.ends() != 0
+    assert list(folder.iterdir()) == []

@@ -137,7 +137,9 @@ class ScriptFiles:
     def _note_opening(self, path: str, *, appends: bool) -> None:
         known = self.written.get(path)
         was_log = path in self._resumed_logs
-        if appends and known is not None and known.stamp and known.log_bytes is not None and not was_log:
+        # The records already have a write after the last saved step, or have the file as a log.
+        is_same_use = known is not None and bool(known.stamp) and appends == (known.log_bytes is not None)
+        if is_same_use and not was_log and (appends or path in self._opened):
             self._note_log(path)
             return
         opener = openers.of_this_call()
