@@ -25,7 +25,7 @@ import torch.distributed as dist
 
 import rdzv
 from rdzv.api.publishing import wait_for_gpu
-from rdzv.node.self_test.member import Member, backend_of, check_all_reduce, give_up, own_device, shared_file
+from rdzv.node.self_test.member import Facts, Member, backend_of, check_all_reduce, give_up, own_device, shared_file
 from rdzv.node.self_test.report import FAILED, IN_PROCESS, OK, RESCUE, RESTART, SHARDS, SKIPPED, START_S, Row
 from rdzv.rescue.self_test import copying
 from rdzv.rescue.storage.places.folder import Folder
@@ -61,6 +61,7 @@ class Recovery(Member):
             time.sleep(10 * _limit_s())  # until the launcher stops this process
         for earlier_rounds, world in enumerate(rdzv.rounds()):
             with _limit("the recovery"), world.process_group(self._backend):
+                self.rank, self.size = dist.get_rank(), dist.get_world_size()
                 kills = self.store.add("kills", 0)
                 check_all_reduce(self._device)
                 self._recovered(RESTART if kills == 1 else IN_PROCESS, has_survived=earlier_rounds > 0)
@@ -126,7 +127,6 @@ class Recovery(Member):
                 dist.all_reduce(gradient)
                 optimizer.step()
                 rdzv.rescue_point(self._checkpoint, model=model, optimizer=optimizer, step=step)
-        self.store.set("rescued size", str(self.size))  # a node may join before the next round
         self._kill_last_rank("rescues")
         with contextlib.suppress(RuntimeError):
             self._wait_in_collective()
@@ -136,23 +136,29 @@ class Recovery(Member):
     def _check_rescue(self) -> None:
         """Each worker reads the rescue, as a script that resumes."""
         killed, problem = shared_file("killed").read_text(), ""
-        size = int(self.store.get("rescued size"))
+        victim, name = self._victim()
         try:
             os.listdir(self._checkpoint.parent)  # NFS then forgets what it has cached of the folder
             saved = torch.load(self._checkpoint, map_location="cpu", weights_only=True)
-            if (found := (saved["step"], saved["model"]["weights"].tolist())) != (STEPS, [STEPS * size] * 4):
+            if (found := (saved["step"], saved["model"]["weights"].tolist())) != (STEPS, [STEPS * (victim + 1)] * 4):
                 problem = f"reads step {found[0]} with the weights {found[1]} from the rescue of step {STEPS}"
         except (OSError, RuntimeError) as error:
             problem = f"cannot read the rescue ({error})"
         seconds = time.monotonic() - float(killed) if killed else None
         workers = self.share(RESCUE, {"name": self.node["name"], "problem": problem, "seconds": seconds})
         faults = list(dict.fromkeys(f"{it['name']} {it['problem']}" for it in workers if it["problem"]))
-        text = f"rank {self.size - 1} on {workers[-1]['name']} was killed; no finished step was lost"
-        self.record(Row(RESCUE, FAILED if faults else OK, workers[-1]["seconds"], listed(faults) if faults else text))
+        text = listed(faults) if faults else f"rank {victim} on {name} was killed; no finished step was lost"
+        self.record(Row(RESCUE, FAILED if faults else OK, _seconds_on(name, workers), text))
+
+    def _victim(self) -> tuple[int, str]:
+        """Return the rank and the node of the last kill. With a range of nodes, this round may have another size."""
+        rank, _, name = self.store.get("victim").decode().partition(" ")
+        return int(rank), name
 
     def _kill_last_rank(self, counter: str = "kills") -> None:
         self.share("before the kill", {})
         if self.rank == self.size - 1:
+            self.store.set("victim", f"{self.rank} {self.node['name']}")
             self.store.add(counter, 1)
             shared_file("killed").write_text(repr(time.monotonic()))
             os.kill(os.getpid(), signal.SIGKILL)
@@ -163,16 +169,18 @@ class Recovery(Member):
         seconds = time.monotonic() - float(killed) if killed else None
         mine = {"name": self.node["name"], "survived": has_survived, "seconds": seconds, "is_forked": _is_forked()}
         workers = self.share(step, mine)
-        text = f"rank {self.size - 1} on {workers[-1]['name']} was killed; "
-        lost = [f"rank {rank} on {it['name']}" for rank, it in enumerate(workers[:-1]) if not it["survived"]]
+        victim, name = self._victim()
+        seconds = _seconds_on(name, workers)
+        text = f"rank {victim} on {name} was killed; "
+        lost = [f"rank {rank} on {it['name']}" for rank, it in enumerate(workers[:victim]) if not it["survived"]]
         if step == RESTART:
             slow = list(dict.fromkeys(worker["name"] for worker in workers if not worker["is_forked"]))
             how = f"but not forked on {listed(slow)}, which is slower" if slow else "as forks"
-            self.record(Row(step, OK, workers[-1]["seconds"], f"{text}all workers were started again, {how}"))
+            self.record(Row(step, OK, seconds, f"{text}all workers were started again, {how}"))
         elif lost:
-            self.record(Row(step, FAILED, workers[-1]["seconds"], f"{text}{listed(lost)} did not survive"))
+            self.record(Row(step, FAILED, seconds, f"{text}{listed(lost)} did not survive"))
         else:
-            self.record(Row(step, OK, workers[-1]["seconds"], f"{text}all others kept their processes"))
+            self.record(Row(step, OK, seconds, f"{text}all others kept their processes"))
 
 
 class _Assign(torch.optim.Optimizer):  # type: ignore[misc]
@@ -181,6 +189,10 @@ class _Assign(torch.optim.Optimizer):  # type: ignore[misc]
     def step(self, closure: Any = None) -> Any:
         for weights in self.param_groups[0]["params"]:
             weights.data.copy_(weights.grad)
+
+
+def _seconds_on(node: str, workers: list[Facts]) -> float | None:
+    return next((worker["seconds"] for worker in reversed(workers) if worker["name"] == node), None)
 
 
 def _is_forked() -> bool:
