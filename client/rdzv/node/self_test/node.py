@@ -104,7 +104,8 @@ class SelfTestNode(Launcher):
         if self._fault is not None:
             rows.append(self._fault)
         self._console.close()
-        if self._was_spare and self._agent.worker_group is None and not end.code:
+        is_late = not any(row.step == report.HEALTH or row.result == report.FAILED for row in rows)  # for round 1
+        if not end.code and ((self._was_spare and self._agent.worker_group is None) or (rows and is_late)):
             faults = "; ".join(it.text for it in self._agent.gate.failed)
             os.write(1, f"self-test {f'failed: {faults}' if faults else 'skipped: this node was a spare'}\n".encode())
             return structs.replace(end, code=int(bool(faults)))
