@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.e2e.harness import until
+from tests.support.e2e.harness import ALL_AT_FIRST, until
 from tests.support.wire.ctl import Rdzvctl
 
 pytestmark = pytest.mark.torch(False)
@@ -57,3 +57,27 @@ def test_the_daemon_reports_the_death_of_the_last_node(jobs):
     node.kill()
     until(lambda: events.exists() and "end" in events.read_text(), "the job has ended")
     assert events.read_text().splitlines() == ["lost-host ", "end 91"]
+
+
+BAD_DATA = """
+import os, time, torch
+optimizer = torch.optim.Adam([weight := torch.nn.Parameter(torch.ones(1))])
+for step in range(1, 25):
+    weight.sum().backward()
+    optimizer.step()
+if int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1:
+    raise OSError("part 25 ends too early")
+time.sleep(1000)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.torch(True)
+def test_bad_data_of_a_plain_script_is_named_with_its_step(jobs):
+    script = jobs.directory / "bad_data.py"
+    script.write_text(BAD_DATA)
+    jobs.daemon()
+    nodes = [jobs.launch(name, "1:2", restarts=3, conf=ALL_AT_FIRST, worker=[str(script)]) for name in "ab"]
+    for node in nodes:
+        assert node.ends() == 1
+        assert node.printed(r"the same error has come at step 25 in rounds .*no host is the cause: OSError")

@@ -156,7 +156,7 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
     for row, state in zip(rows[9000:], states, strict=False):
         row[1] = state.strip()
     job = {"id": "big", "uid": "u", "phase": "running", "explain": "", "min": 1, "max": 1, "restarts": [0, 0], "age": 1}
-    state = {"job": job, "progress": {}, "nodes": rows, "spent": [], "events": [], "now": 0}
+    state = {"job": job | {"alerts": []}, "progress": {}, "nodes": rows, "spent": [], "events": [], "now": 0}
     state |= {"health": {"node-7777": {"unfit": "GPU 3 is lost"}}, "timeline": {"points": [], "rounds": []}}
     state["blamed"] = [[row[0], True] for row in rows if row[1] == "spare"]
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"):

@@ -156,6 +156,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     is_stranded: bool = False  # as in Recap
     resize_cost_s: int = 0  # the same
     blames_slots: bool = False  # the same
+    counted: tuple[int, bool] = (0, False)  # `counted_step` and `counts_from_round` of a Recap
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):

@@ -229,6 +229,8 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
         if isinstance(fact, WorkersGone):
             worker_group = replace(worker_group, is_stranded=fact.is_stranded, blames_slots=fact.blames_slots)
             worker_group = replace(worker_group, resize_cost_s=fact.resize_cost_s)
+            counted_step, counts_from_round = fact.counted
+            worker_group = replace(worker_group, counted_step=counted_step, counts_from_round=counts_from_round)
         agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
         if isinstance(fact, WorkersGone) and fact.reached is not None and not worker_group.is_probe:
             agent = replace(agent, reached_step=(worker_group.assignment.round, fact.reached))
