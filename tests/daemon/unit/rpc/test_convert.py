@@ -87,6 +87,8 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         admitted=False,
         notice=message.notice,
         host_seat=message.host_seat,
+        scripts=tuple(message.scripts),
+        alike_roles=tuple(message.alike_roles),
     )
     desired = Assigned(round=round_, seat=seat)
     return replies.status_pb(desired, message.max_restarts, message.store_generation).assigned
@@ -99,16 +101,17 @@ def read_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
 
 
 OF_SERVICES = {"service", "services"}  # no node returns them, and the round above has none
+OF_PROGRAMS = {"scripts", "alike_roles"}  # no node returns them
 # what converts a message to our value and back, and the fields that are left out on purpose
 CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]] = {
-    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", *OF_SERVICES}),
+    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", *OF_SERVICES, *OF_PROGRAMS}),
     "launcher: watermark": (pb.JobWatermark, watermark_through_the_launcher, set()),
     "launcher: failure": (pb.Failure, lambda f: node._failure_pb(node._failure(f, NOW), f.age_ms), set()),
     "daemon: assignment": (pb.Assigned, assigned_by_the_daemon, OF_SERVICES),
     "daemon: reported assignment": (
         pb.Assigned,
         read_by_the_daemon,  # the worker group has the round; the job has the others
-        {"round", "round_uid", "max_restarts", "store_generation", "notice", *OF_SERVICES},
+        {"round", "round_uid", "max_restarts", "store_generation", "notice", *OF_SERVICES, *OF_PROGRAMS},
     ),
     "daemon: watermark": (
         pb.JobWatermark,
