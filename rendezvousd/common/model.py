@@ -15,6 +15,7 @@ from typing import NewType
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rendezvousd.common.checkpoints import Unsaved
 from rendezvousd.common.pauses import Pause
 from rendezvousd.common.risk import Risk
 from rendezvousd.common.text import listed
@@ -34,6 +35,7 @@ PRELOAD = "preload"  # learned imports may be the reason; the nodes do without t
 NO_RETRY = "no-retry"  # another start would repeat it
 NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a greater step
 WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
+OVERWRITE = "overwrite"  # the worker lives, has not resumed, and was about to replace a checkpoint of its job
 NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose gradients are not finite
 DIVERGED = "diverged"  # the same, and the step is tried no more
 IN_DOUBT = "in-doubt"  # the worker lives, and neither its rescue nor a start without it gives the right result
@@ -41,7 +43,7 @@ PROBED = "probed"  # the worker lives, and has made the one update of a round wi
 MISTAKE = "mistake"  # the command line of a service is wrong
 UNREADY = "unready"  # the worker was not started, because a service was not ready in time
 # A restart would not help, so the job fails even if restarts are left.
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, DIVERGED, MISTAKE, IN_DOUBT)
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, OVERWRITE, DIVERGED, MISTAKE, IN_DOUBT)
 
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")
@@ -305,6 +307,9 @@ class Progress(Struct, frozen=True, kw_only=True):
     snapshots: Snapshots | None = None  # None: the model is not sharded
     risk: Risk | None = None  # only from the first node of a round
     counted_steps: int = 0  # in this round, if there is no `step`. Only for people
+    own_step: int | None = None  # the same, but by the own count of an optimizer
+    unsaved: Unsaved | None = None  # as in Work
+    saves_at_stop: bool = False  # all workers ask should_stop(), or have --rescue
 
 
 class Finding(Struct, frozen=True):

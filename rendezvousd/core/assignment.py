@@ -115,6 +115,8 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
         peers.wanted(job),
         readiness.is_awaited(job),
         job.work.change is not None,
+        job.work.checkpoints.resume_round,
+        job.work.checkpoints.opened_round if not job.spec.max_restarts else 0,  # a guard may wait for it
         plan,
         job.work.retry_at,
         job.work.decisions.number,

@@ -16,6 +16,7 @@ from rendezvousd.common.model import (
     NO_RETRY,
     NOT_FINITE,
     OOM,
+    OVERWRITE,
     PROBED,
     SPAWN,
     WENT_BACK,
@@ -50,8 +51,10 @@ OPTIONS = {
     DIVERGED: " (--bad-numbers)",
     MISTAKE: "",
     IN_DOUBT: "",
+    OVERWRITE: "",
 }
 OF_LIVE_WORKERS = {
+    OVERWRITE: "was about to overwrite a checkpoint of this job",
     NOT_FINITE: "has refused an update whose gradients are not finite",
     COLLECTIVE: "could not finish a collective",
     PROBED: "has made the update of the probe",

@@ -22,6 +22,7 @@ from rendezvousd.core.rules import (
     recover,
     rescue,
     resize,
+    saves,
     sealing,
     silence,
     verdicts,
@@ -229,7 +230,11 @@ def size_of(round_: Round) -> str:
 
 def _running(job: Job, round_: Round, now: float) -> str:
     text = f"round {round_.number} runs: {size_of(round_)}"
-    if round_.stop is not None:
+    awaited_save = saves.awaited(job)
+    if awaited_save:
+        until_at = saves.growth_until_at(job) if round_.stop is None else saves.stop_until_at(job)
+        text += f"; {awaited_save}, in {_left(until_at or now, now)} at the latest"
+    elif round_.stop is not None:
         ended = f"{round_.trainers_in(round_.ends)} of {_nodes(len(round_.seats))} have stopped"
         text += (
             f"; it stops after this step: {round_.stop.cause.text}; {ended}, {_left(round_.stop.until_at, now)} left"
@@ -245,19 +250,21 @@ def _running(job: Job, round_: Round, now: float) -> str:
     if busy := busy_worker(job):
         change = "it gets smaller" if resize.has_surplus(job) else f"{job.counts.newcomers_ready} more will join"
         text += f"; {change} when the workers can leave: {busy}"
-    elif (waiting := job.counts.newcomers_ready) > 0:
-        due_at = growth.growth_due_at(job)
-        if due_at is None or job.silence.nodes:
-            text += f"; {waiting} spare"
-        elif job.spec.target_nodes and (missing := growth.missing(job)):
-            text += f"; {waiting} more and {missing} that {'is' if missing == 1 else 'are'} missing"
-            text += f" join together, in {_left(due_at, now)} at the latest"
-        else:
-            lately = " (growth back-off)" if growth.backs_off(job) else ""
-            count = growth.joining(job)
-            joins = "node joins" if count == 1 else "nodes join"
-            text += f"; {count} more {joins} in {_left(due_at, now)} or later{lately}"
+    elif job.counts.newcomers_ready and not awaited_save:
+        text += f"; {_newcomers(job, now)}"
     return "; ".join(filter(None, (text, _awaited_services(job), getting_ready(job)))) + _sitting_out(job, now)
+
+
+def _newcomers(job: Job, now: float) -> str:
+    waiting, due_at = job.counts.newcomers_ready, growth.growth_due_at(job)
+    if due_at is None or job.silence.nodes:
+        return f"{waiting} spare"
+    if job.spec.target_nodes and (missing := growth.missing(job)):
+        both = f"{waiting} more and {missing} that {'is' if missing == 1 else 'are'} missing"
+        return f"{both} join together, in {_left(due_at, now)} at the latest"
+    lately = " (growth back-off)" if growth.backs_off(job) else ""
+    count = growth.joining(job)
+    return f"{count} more {'node joins' if count == 1 else 'nodes join'} in {_left(due_at, now)} or later{lately}"
 
 
 def _awaited_services(job: Job) -> str:

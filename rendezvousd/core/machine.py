@@ -148,7 +148,7 @@ def wakes_at(job: Job) -> float | None:
     instants = (
         job.scan_at,
         recover.due_at(job),
-        agreed_stop.due_at(job),
+        agreed_stop.wakes_at(job),
         ending.too_few_due_at(job),
         ending.apart_due_at(job),
         resize.due_at(job),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 from immutables import Map
 from msgspec import Struct
 
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, Unsaved
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
@@ -66,6 +69,8 @@ class Work(Struct, frozen=True, kw_only=True):
     program: Program | None = None
     late_round: int = 0  # since which its workers are no forks; 0: they may be
     has_link: bool = False  # it takes part in the link between the members of its round
+    checkpoints: Checkpoints = NO_CHECKPOINTS  # unless this daemon has sent the same
+    unsaved: Unsaved | None = None  # while the daemon asks, or wants an agreed stop; None: no save is worth a wait
 
     @property
     def rescues(self) -> bool:
@@ -87,6 +92,20 @@ class Change(Struct, frozen=True, kw_only=True):
     waits: Map[str, str]  # by node uid: as `Work.busy`; empty: the node has not answered
     unsaved: Map[str, None]  # the nodes whose workers would not save their state
     due_at: float | None  # then nodes without an answer are not waited for
+    grows: bool = False
+
+
+class SaveAnswers(Struct, frozen=True, kw_only=True):
+    """The sum of the `Work.unsaved` of one round. See rules.saves. The maps are sets of node uids."""
+
+    round: int = 0
+    answering: Map[str, None] = Map()
+    saving: Map[str, None] = Map()
+    saved: Map[str, None] = Map()
+    hurried: Map[str, None] = Map()  # they cannot wait
+    since_at: float = -math.inf  # no training after this instant is saved
+    stop_s: float = 0.0  # the longest --shutdown-timeout
+    notice_at: float = math.inf  # when the first host is taken away
 
 
 class JobWork(Struct, frozen=True, kw_only=True):
@@ -112,6 +131,9 @@ class JobWork(Struct, frozen=True, kw_only=True):
     ended_round: int = 0  # as in Work
     late_round: int = 0  # the same
     pauses: Pauses = NO_PAUSES  # see rules.pauses
+    checkpoints: Checkpoints = NO_CHECKPOINTS  # see rules.saves
+    save_answers: SaveAnswers = SaveAnswers()
+    full_size: int = 0  # the nodes of a round that has lost some, until a round has as many again; see rules.growth
     streak: Streak = Streak()  # see rules.verdicts
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has
     retry_at: float | None = None  # the end of the pause before the next try of an outage

@@ -26,6 +26,8 @@ GAUGES = {
     "wait_seconds": ("Time that a job has been waiting for nodes; 0 if it has enough.",),
     "step": ("The last finished step of the first node of a job's running round.",),
     "step_seconds": ("The median time of that node's last steps.",),
+    "checkpoint_step": ("The step of the newest checkpoint that a job's script has saved.",),
+    "checkpoint_age_seconds": ("The time since that save.",),
     "goodput_ratio": ("The share of a job's age in steps that were kept; an upper bound if it reports no steps.",),
     "alert": ("1 for each kind of alert that applies to a job.", "kind"),
 }
@@ -64,7 +66,11 @@ def _values(engine: Engine, job: Job) -> Iterator[tuple[str, float] | tuple[str,
     yield "wait_seconds", engine.history.waits_s(job)
     progress = None if job.running is None else engine.last_report(job.run_id, job.running.master.uid)[1]
     if progress is not None and (progress.step is not None or progress.counted_steps):
-        yield "step", progress.counted_steps if progress.step is None else progress.step
+        yield "step", (progress.own_step or progress.counted_steps) if progress.step is None else progress.step
+    if (checkpoint := job.work.checkpoints.newest) is not None:
+        yield "checkpoint_age_seconds", max(0.0, engine.history.unix() - checkpoint.unix_s)
+        if checkpoint.step is not None:
+            yield "checkpoint_step", checkpoint.step
     if progress is not None and progress.step_s:
         yield "step_seconds", progress.step_s
     spent = engine.history.time_spent(job)

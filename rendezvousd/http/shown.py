@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.checkpoints import describe
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
@@ -22,7 +23,7 @@ from rendezvousd.engine.history import History, Recorded
 from rendezvousd.http import rounds
 from rendezvousd.rpc.own_jobs import summary_for
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NAMES
+from rendezvousd.v1.values import OUTCOME_NAMES, read_checkpoint
 
 DESCRIPTIONS_MAX = 6
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}
@@ -171,14 +172,15 @@ def descriptions(view: pb.JobView) -> list[list[Any]]:
 
 def _training(node: pb.NodeView) -> str:
     it = node.progress
-    step = it.step if it.HasField("step") else it.counted_steps or None
+    step = it.step if it.HasField("step") else it.own_step or it.counted_steps or None
     return " ".join(filter(None, ("" if step is None else f"step {step}", it.phase)))
 
 
 def progress(view: pb.JobView) -> dict[str, str]:
     """Return what the workers of a job have reported of their training, by name."""
     reports = [node.progress for node in view.nodes if node.HasField("progress")]
-    steps = [it.step for it in reports if it.HasField("step")]
+    steps = [it.step for it in reports if it.HasField("step")] or [it.own_step for it in reports if it.own_step]
+    saved = read_checkpoint(view.checkpoint)
     counts = [it.counted_steps for it in reports if it.counted_steps]
     step_us = max((it.step_us for it in reports), default=0)
     slow, kept = view.straggler, next((it.snapshots for it in reports if it.HasField("snapshots")), None)
@@ -186,6 +188,7 @@ def progress(view: pb.JobView) -> dict[str, str]:
         **({"Step": str(min(steps))} if steps else {}),
         **({"Step of this round": str(min(counts))} if counts and not steps else {}),
         **({"Time per step": f"{step_us / 1e6:.3g} s"} if step_us else {}),
+        **({"Checkpoint": describe(saved.path, saved.step, view.checkpoint_age_ms / 1000)} if saved.path else {}),
         **({"Snapshots": snapshots(kept.in_memory, kept.in_folder)} if kept is not None else {}),
         **next((_risk(report.risk) for report in reports if report.HasField("risk")), {}),
         **(dict(sorted(reports[0].facts.items())) if reports else {}),

@@ -67,7 +67,7 @@ from rendezvousd.rpc.bounds import (
 )
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASES, read_decisions, read_pause, read_pauses
+from rendezvousd.v1.values import PHASES, read_checkpoints, read_decisions, read_pause, read_pauses, read_unsaved
 
 S = TypeVar("S", bound=Struct)
 
@@ -490,6 +490,8 @@ def _common_work(it: pb.Work) -> Work:
         started_nodes=it.started_nodes,
         decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
         pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.pauses,
+        checkpoints=read_checkpoints(it.checkpoints) if it.HasField("checkpoints") else _IDLE.checkpoints,
+        unsaved=read_unsaved(it),
         ended_round=min(it.ended_round, NUMBER_MAX),
         program=_bounded(Program, it.program) if it.HasField("program") else None,
         late_round=min(it.late_round, NUMBER_MAX),
@@ -593,6 +595,9 @@ def read_progress(it: pb.Progress) -> Progress:
         snapshots=_snapshots(it.snapshots) if it.HasField("snapshots") else None,
         risk=_risk(it.risk) if it.HasField("risk") else None,
         counted_steps=min(it.counted_steps, NUMBER_MAX),
+        own_step=min(it.own_step, NUMBER_MAX) if it.HasField("own_step") else None,
+        unsaved=read_unsaved(it),
+        saves_at_stop=it.saves_at_stop,
     )
 
 

@@ -152,7 +152,8 @@ class JoinStream:
             row.restart_s = restart_s(startup)
             note_startup(self._engine, self.run_id, startup)
         if progress is not None:
-            self._engine.history.progress(self.run_id, progress.step, progress.tally, progress.counted_steps)
+            step = progress.own_step if progress.step is None else progress.step
+            self._engine.history.progress(self.run_id, step, progress.tally, progress.counted_steps)
         self.notify()
         return True
 

@@ -7,6 +7,7 @@ from itertools import groupby
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.common.pauses import NO_PAUSES
@@ -14,10 +15,10 @@ from rendezvousd.core import model, readiness
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting, link
 from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import alerts, awaited, notifier, peers, programs, verdicts
+from rendezvousd.core.rules import alerts, awaited, notifier, peers, programs, saves, verdicts
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, decisions_pb, pauses_pb
+from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, checkpoints_pb, decisions_pb, pauses_pb
 
 CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
@@ -124,6 +125,8 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
     """Add what all nodes must know of the job's work."""
     if job.work.change is not None:
         message.work.asks = True
+    if text := saves.awaited(job):
+        message.work.awaits_save = text
     if job.counts.holders:
         message.work.state_is_held = True
     if (reached := job.work.reached) is not None:
@@ -160,6 +163,8 @@ def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
         message.work.decisions.CopyFrom(decisions_pb(job.work.decisions))
     if job.work.pauses != NO_PAUSES:
         message.work.pauses.CopyFrom(pauses_pb(job.work.pauses))
+    if job.work.checkpoints != NO_CHECKPOINTS:
+        message.work.checkpoints.CopyFrom(checkpoints_pb(job.work.checkpoints))
     if job.work.streak.round:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job))))
 

@@ -22,6 +22,7 @@ KNOWN_OPTIONS = frozenset(
         "--rdzv-conf=grow=polite",
         "--health-command",
         "--late-seats",
+        "--resume-args",
         "--node-multiple",
         "--outage-timeout",
         "--on-event",

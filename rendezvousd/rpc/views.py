@@ -16,6 +16,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from immutables import Map
+from msgspec.structs import asdict
 
 from rendezvousd.common.model import Progress, WorkerGroupPhase
 from rendezvousd.common.vitals import Description
@@ -25,7 +26,7 @@ from rendezvousd.core.explain import WaitsFor, about_for_operator, busy_worker, 
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Round, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
-from rendezvousd.core.rules import alerts, growth, recurring, trainings, verdicts
+from rendezvousd.core.rules import alerts, growth, recurring, saves, trainings, verdicts
 from rendezvousd.core.users import TRUSTED, Caller
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
@@ -217,6 +218,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         left_over=(shape.usable(job) if job.lineup.places else job.counts.usable)
         - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
+        awaits_save=saves.awaited(job),
         rescue_from=trainings.rescue_from(job),
         recurring_error=_recurring_error(job),
         report=engine.history.last_words(job).report,
@@ -225,6 +227,9 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         steps_measured=engine.history.is_measured(job),
         advice=avoidable.advice(engine.history.costs(job), sum(spent.values())),
     )
+    if (newest := job.work.checkpoints.newest) is not None:
+        view.checkpoint.CopyFrom(pb.Checkpoint(**asdict(newest)))
+        view.checkpoint_age_ms = max(0, int((engine.history.unix() - newest.unix_s) * 1000))
     if round_ is not None:
         view.world_size = round_.world_size
         view.master_addr, view.master_port = round_.master.address, round_.master.port

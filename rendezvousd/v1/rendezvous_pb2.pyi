@@ -817,6 +817,9 @@ class Progress(google.protobuf.message.Message):
     COUNTED_STEPS_FIELD_NUMBER: builtins.int
     SNAPSHOTS_FIELD_NUMBER: builtins.int
     RISK_FIELD_NUMBER: builtins.int
+    OWN_STEP_FIELD_NUMBER: builtins.int
+    UNSAVED_FIELD_NUMBER: builtins.int
+    SAVES_AT_STOP_FIELD_NUMBER: builtins.int
     workers: builtins.int
     """that have reported anything"""
     step: builtins.int
@@ -837,6 +840,10 @@ class Progress(google.protobuf.message.Message):
     busiest_local_rank: builtins.int
     counted_steps: builtins.int
     """in this round, if `step` is absent. Only for people, because each round begins at 0"""
+    own_step: builtins.int
+    """by the own count of an optimizer, if `step` is absent. Only for people"""
+    saves_at_stop: builtins.bool
+    """all workers ask should_stop(), or have --rescue"""
     @property
     def facts(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """such as "loss" """
@@ -852,6 +859,10 @@ class Progress(google.protobuf.message.Message):
     @property
     def risk(self) -> global___Risk:
         """only from the first node of a round under --rescue, while it trains"""
+
+    @property
+    def unsaved(self) -> global___Unsaved:
+        """as in Work, but at any time"""
 
     def __init__(
         self,
@@ -871,9 +882,15 @@ class Progress(google.protobuf.message.Message):
         counted_steps: builtins.int = ...,
         snapshots: global___Snapshots | None = ...,
         risk: global___Risk | None = ...,
+        own_step: builtins.int | None = ...,
+        unsaved: global___Unsaved | None = ...,
+        saves_at_stop: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "risk", b"risk", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "counted_steps", b"counted_steps", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "risk", b"risk", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_own_step", b"_own_step", "_step", b"_step", "own_step", b"own_step", "risk", b"risk", "snapshots", b"snapshots", "step", b"step", "tally", b"tally", "unsaved", b"unsaved"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_own_step", b"_own_step", "_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "counted_steps", b"counted_steps", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "own_step", b"own_step", "phase", b"phase", "risk", b"risk", "saves_at_stop", b"saves_at_stop", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "unsaved", b"unsaved", "workers", b"workers"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_own_step", b"_own_step"]) -> typing.Literal["own_step"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
@@ -1182,6 +1199,8 @@ class Work(google.protobuf.message.Message):
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
+    CHECKPOINTS_FIELD_NUMBER: builtins.int
+    UNSAVED_FIELD_NUMBER: builtins.int
     PROGRAM_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
     HAS_LINK_FIELD_NUMBER: builtins.int
@@ -1274,6 +1293,16 @@ class Work(google.protobuf.message.Message):
         """absent: the node trains"""
 
     @property
+    def checkpoints(self) -> global___Checkpoints:
+        """unless this daemon has sent the same"""
+
+    @property
+    def unsaved(self) -> global___Unsaved:
+        """Of the workers of `worker_group`, while `JobWork.asks` or an AgreedStop is set. Absent: no change should wait for
+        their next save, because they have made no step, or keep their state in another way.
+        """
+
+    @property
     def program(self) -> global___Program:
         """absent: its script is compared with no other"""
 
@@ -1308,12 +1337,14 @@ class Work(google.protobuf.message.Message):
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
         service: global___ServiceState | None = ...,
+        checkpoints: global___Checkpoints | None = ...,
+        unsaved: global___Unsaved | None = ...,
         program: global___Program | None = ...,
         late_round: builtins.int = ...,
         has_link: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1361,6 +1392,114 @@ class Program(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["content", b"content", "first_content", b"first_content", "folder", b"folder", "is_agreed", b"is_agreed", "is_free", b"is_free", "is_pod", b"is_pod", "lineage", b"lineage", "name", b"name"]) -> None: ...
 
 global___Program = Program
+
+@typing.final
+class Checkpoints(google.protobuf.message.Message):
+    """What a job knows of the checkpoints of its script. Merge the daemon's into your own."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SAVED_FIELD_NUMBER: builtins.int
+    OPENED_ROUND_FIELD_NUMBER: builtins.int
+    RESUME_ROUND_FIELD_NUMBER: builtins.int
+    RESUME_PATH_FIELD_NUMBER: builtins.int
+    opened_round: builtins.int
+    """the last round whose workers have resumed from one of them"""
+    resume_round: builtins.int
+    """the last round for which the first node has searched --checkpoint-dir"""
+    resume_path: builtins.str
+    """what it has found; empty: nothing"""
+    @property
+    def saved(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Checkpoint]:
+        """the last eight paths, the newest first"""
+
+    def __init__(
+        self,
+        *,
+        saved: collections.abc.Iterable[global___Checkpoint] | None = ...,
+        opened_round: builtins.int = ...,
+        resume_round: builtins.int = ...,
+        resume_path: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["opened_round", b"opened_round", "resume_path", b"resume_path", "resume_round", b"resume_round", "saved", b"saved"]) -> None: ...
+
+global___Checkpoints = Checkpoints
+
+@typing.final
+class Checkpoint(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: builtins.int
+    ROUND_FIELD_NUMBER: builtins.int
+    MARK_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    UNIX_S_FIELD_NUMBER: builtins.int
+    INTERVAL_S_FIELD_NUMBER: builtins.int
+    path: builtins.str
+    round: builtins.int
+    mark: builtins.int
+    """grows with the steps of that round"""
+    step: builtins.int
+    """of the training"""
+    unix_s: builtins.int
+    """when it was saved, by the clock of its node"""
+    interval_s: builtins.int
+    """since the checkpoint before it, or since the first step of its round"""
+    def __init__(
+        self,
+        *,
+        path: builtins.str = ...,
+        round: builtins.int = ...,
+        mark: builtins.int = ...,
+        step: builtins.int | None = ...,
+        unix_s: builtins.int = ...,
+        interval_s: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "interval_s", b"interval_s", "mark", b"mark", "path", b"path", "round", b"round", "step", b"step", "unix_s", b"unix_s"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+
+global___Checkpoint = Checkpoint
+
+@typing.final
+class Unsaved(google.protobuf.message.Message):
+    """The training that a stop would lose now, as far as one node sees it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    IS_SAVING_FIELD_NUMBER: builtins.int
+    IS_SAVED_FIELD_NUMBER: builtins.int
+    CANNOT_WAIT_FIELD_NUMBER: builtins.int
+    STOP_S_FIELD_NUMBER: builtins.int
+    NOTICE_S_FIELD_NUMBER: builtins.int
+    steps: builtins.int
+    seconds: builtins.int
+    """since the last checkpoint of this node, or since the first step of its round"""
+    is_saving: builtins.bool
+    is_saved: builtins.bool
+    """its workers have just finished a checkpoint"""
+    cannot_wait: builtins.bool
+    """for a drain: the script handles SIGTERM, or the node is about to be killed"""
+    stop_s: builtins.int
+    """--shutdown-timeout"""
+    notice_s: builtins.int
+    """until its host is taken away; 0: it has no such notice"""
+    def __init__(
+        self,
+        *,
+        steps: builtins.int = ...,
+        seconds: builtins.int = ...,
+        is_saving: builtins.bool = ...,
+        is_saved: builtins.bool = ...,
+        cannot_wait: builtins.bool = ...,
+        stop_s: builtins.int = ...,
+        notice_s: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cannot_wait", b"cannot_wait", "is_saved", b"is_saved", "is_saving", b"is_saving", "notice_s", b"notice_s", "seconds", b"seconds", "steps", b"steps", "stop_s", b"stop_s"]) -> None: ...
+
+global___Unsaved = Unsaved
 
 @typing.final
 class Recap(google.protobuf.message.Message):
@@ -2673,7 +2812,8 @@ class Failure(google.protobuf.message.Message):
     started; "hung": it made no progress, and `text` is its stack; "alone": it lost its peers, because they had finished;
     "no-retry": another start would fail too, so the job ends even if it has restarts left; "no-progress": the same,
     because several rounds in a row have ended without a greater step; "went-back": the same, because it began at an
-    earlier step; "collective": it lives, but its collectives fail.
+    earlier step; "overwrite": the same, because it was about to replace a checkpoint without having resumed;
+    "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
     "probed": it lives, and has made the one update of a probe; see Verdict.
@@ -3038,6 +3178,8 @@ class JobWork(google.protobuf.message.Message):
     DECISIONS_FIELD_NUMBER: builtins.int
     LACKS_NODES_FIELD_NUMBER: builtins.int
     AWAITED_SERVICES_FIELD_NUMBER: builtins.int
+    CHECKPOINTS_FIELD_NUMBER: builtins.int
+    AWAITS_SAVE_FIELD_NUMBER: builtins.int
     COMPARES_SCRIPTS_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
     LINK_FIELD_NUMBER: builtins.int
@@ -3059,6 +3201,8 @@ class JobWork(google.protobuf.message.Message):
     """too few nodes stay for a round that could resume, so write the snapshots to storage"""
     awaited_services: builtins.str
     """For people: the services of the active round that are not ready. Start no worker that trains until it is empty."""
+    awaits_save: builtins.str
+    """for people: the change that waits for the script's next checkpoint; empty: none"""
     compares_scripts: builtins.bool
     """a node waits for a seat: keep `Program.content` up to date, also while workers run"""
     late_round: builtins.int
@@ -3090,6 +3234,8 @@ class JobWork(google.protobuf.message.Message):
     @property
     def decisions(self) -> global___Decisions: ...
     @property
+    def checkpoints(self) -> global___Checkpoints: ...
+    @property
     def link(self) -> global___Paths:
         """The first node of the active round, if all of its several nodes that train have `Work.has_link`. Keep it for the
         round, unless it is absent while `has_finished_node` is set.
@@ -3119,12 +3265,14 @@ class JobWork(google.protobuf.message.Message):
         decisions: global___Decisions | None = ...,
         lacks_nodes: builtins.bool = ...,
         awaited_services: builtins.str = ...,
+        checkpoints: global___Checkpoints | None = ...,
+        awaits_save: builtins.str = ...,
         compares_scripts: builtins.bool = ...,
         late_round: builtins.int = ...,
         link: global___Paths | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -4749,6 +4897,9 @@ class JobView(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    CHECKPOINT_FIELD_NUMBER: builtins.int
+    CHECKPOINT_AGE_MS_FIELD_NUMBER: builtins.int
+    AWAITS_SAVE_FIELD_NUMBER: builtins.int
     RUN_ID_FIELD_NUMBER: builtins.int
     JOB_UID_FIELD_NUMBER: builtins.int
     PHASE_FIELD_NUMBER: builtins.int
@@ -4791,6 +4942,9 @@ class JobView(google.protobuf.message.Message):
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
     RECURRING_ERROR_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
+    checkpoint_age_ms: builtins.int
+    awaits_save: builtins.str
+    """as in JobWork"""
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -4840,6 +4994,10 @@ class JobView(google.protobuf.message.Message):
     """for people: the error of the script that has broken the last round, and has come on several hosts"""
     report: builtins.str
     """for people: the path of the job's report, with its node; empty: no node has written one"""
+    @property
+    def checkpoint(self) -> global___Checkpoint:
+        """the newest one that its script has saved"""
+
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -4893,6 +5051,9 @@ class JobView(google.protobuf.message.Message):
     def __init__(
         self,
         *,
+        checkpoint: global___Checkpoint | None = ...,
+        checkpoint_age_ms: builtins.int = ...,
+        awaits_save: builtins.str = ...,
         run_id: builtins.str = ...,
         job_uid: builtins.str = ...,
         phase: global___JobPhase.ValueType = ...,
@@ -4936,8 +5097,8 @@ class JobView(google.protobuf.message.Message):
         recurring_error: builtins.str = ...,
         report: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from rendezvousd.common.checkpoints import KEPT, PATH_CHARS, Checkpoint, Checkpoints, Unsaved
 from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
 from rendezvousd.common.model import (
     Grow,
@@ -46,6 +47,7 @@ DECISION_TEXT_MAX = 400  # characters
 PHASE_CHARS = 120  # as many as a worker's page holds
 RESTARTS_MAX = 1 << 16  # of one pause
 DECISIONS_MAX = 2**62
+COUNT_MAX = 2**53  # of steps and seconds
 
 
 def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
@@ -64,6 +66,9 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         phase=it.phase,
         facts=it.facts,
         counted_steps=it.counted_steps,
+        own_step=it.own_step,
+        unsaved=unsaved_pb(it.unsaved),
+        saves_at_stop=it.saves_at_stop,
         snapshots=None if kept is None else pb.Snapshots(in_memory=kept.in_memory, in_folder=kept.in_folder),
         risk=None if it.risk is None else pb.Risk(**to_builtins(it.risk)),
     )
@@ -190,3 +195,34 @@ def _read_stopped(message: pb.StoppedPause) -> StoppedPause:
         max_restarts=message.max_restarts,
         has_passed=message.has_passed,
     )
+
+
+def checkpoints_pb(checkpoints: Checkpoints) -> pb.Checkpoints:
+    return pb.Checkpoints(**to_builtins(checkpoints))
+
+
+def read_checkpoints(message: pb.Checkpoints) -> Checkpoints:
+    """Return the values of a message, within their limits."""
+    return Checkpoints(
+        saved=tuple(map(read_checkpoint, message.saved[:KEPT])),
+        opened_round=min(message.opened_round, COUNT_MAX),
+        resume_round=min(message.resume_round, COUNT_MAX),
+        resume_path=message.resume_path[:PATH_CHARS],
+    )
+
+
+def read_checkpoint(message: pb.Checkpoint) -> Checkpoint:
+    numbers = {name: min(getattr(message, name), COUNT_MAX) for name in ("round", "mark", "unix_s", "interval_s")}
+    step = min(message.step, COUNT_MAX) if message.HasField("step") else None
+    return Checkpoint(path=message.path[:PATH_CHARS], step=step, **numbers)
+
+
+def unsaved_pb(unsaved: Unsaved | None) -> pb.Unsaved | None:
+    return None if unsaved is None else pb.Unsaved(**asdict(unsaved))
+
+
+def read_unsaved(holder: pb.Work | pb.Progress) -> Unsaved | None:
+    """Return the field `unsaved` of a message, within its limits."""
+    if not holder.HasField("unsaved"):
+        return None
+    return Unsaved(**{name: min(getattr(holder.unsaved, name), COUNT_MAX) for name in Unsaved.__struct_fields__})

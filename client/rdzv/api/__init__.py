@@ -6,7 +6,7 @@ current.py     `is_current()`
 reporting.py   `progress()` and `phase()`
 stopping.py    `should_stop()`, `on_stop()` and `leave()`
 publishing.py  `publish()`
-checkpoints/   `latest_checkpoint()`
+checkpoints/   `latest_checkpoint()`, and the observer of saves and loads
 samples/       `StepSampler`
 rescuing.py    `epochs()`, `batches()` and `rescue_point()`, which lead into rdzv.rescue
 links/         a worker's sockets to the launcher

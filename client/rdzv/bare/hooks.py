@@ -3,6 +3,7 @@
 The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and rescue/node/hooks.py. The places:
 
     start             before the script
+    early             the same, but also in a Python that lacks this package
     before, step      before and after each step of a torch optimizer, with the optimizer
     count             the same as `step`, but left out of what torch.compile traces, so that it changes no graph
     traced            once when torch.compile traces a step, which `count` will then miss
@@ -84,7 +85,7 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             command.before_end = functools.partial(_call_if_imported, target, pid, command.before_end)
         elif place in ("before", "step", "count", "traced", "made"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
-        elif place not in ("start", "crashes"):
+        elif place not in ("start", "early", "crashes"):
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
     _add_to_modules(hooks, preloaded)
@@ -95,6 +96,8 @@ def call_start_hooks(wanted: Collection[str]) -> None:
     for place, _, target in (it.partition("=") for it in wanted):
         if place == "start":
             _function(target)()
+        elif place == "early" and (hook := _unless_hidden(target)) is not None:
+            hook()
 
 
 def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:

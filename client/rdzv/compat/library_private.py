@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import threading
 from collections.abc import Sequence
@@ -113,3 +114,17 @@ def updating_engine() -> Any:
     engine = variables.get("self")
     frames.release_locals(variables)
     return engine if hasattr(engine, "global_steps") else None
+
+
+def lightning_target() -> str:
+    """Return the path to which Lightning will copy the buffer that torch.save now fills. Empty: it has not called."""
+    if "lightning_utilities" not in sys.modules:
+        return ""
+    callers = itertools.islice(frames.stack(), 10)
+    found = next((frame for frame in callers if frames.function_of(frame) == "_atomic_save"), None)
+    if found is None:
+        return ""
+    variables = frames.locals_of(found)
+    path = str(variables.get("filepath", ""))
+    frames.release_locals(variables)
+    return path

@@ -236,7 +236,7 @@ def _add_changes(add: _Add) -> None:
         _complete(command.add_argument("--job", metavar="JOB", help="its job, if several have such a node"), JOBS)
     scale = add("scale", "steer.scale", "change the number of nodes of a job", formats=())
     for command, default in ((restart, 0.0), (drain, DRAIN_GRACE_S), (scale, 0.0)):
-        text = f"how long workers may save their state first, if they call rdzv.should_stop() ({default:g})"
+        text = f"how long to wait for the next checkpoint, or for workers that call rdzv.should_stop() ({default:g})"
         command.add_argument("--grace", metavar="TIME", type=_duration, default=default, help=text)
     option = add("set", "steer.set_option", "change an option of a job while it runs", formats=())
     for command in (restart, close, scale, option):

@@ -411,6 +411,15 @@ def _makes_steps(facts: Facts) -> bool:
     return bool(stepping) and is_recent and not facts.job.alerts.keys() & {WAIT, SERVICE_STATE}
 
 
+def _awaits_save(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if not job.awaits_save:
+        return None
+    todo = f"Wait, or give up the steps since the last checkpoint: rdzvctl restart {argument(job.id)}"
+    topic = Topic.JOINS if any(node.state == "spare" for node in facts.nodes) else Topic.RUNNING
+    return Diagnosis(topic=topic, text=f"{job.id}: {job.explain}.", todo=todo)
+
+
 def _while_running(job: Job) -> str:
     if job.explain_kind == About.AWAITS_SERVICE.value:  # a restart would make the service load again
         return f"Wait until the service passes its --ready-command. To see its output: rdzvctl logs {argument(job.id)}"
@@ -434,6 +443,7 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _lacks_part,
     _too_few,
     _other_waits,
+    _awaits_save,
     _running,
 )
 

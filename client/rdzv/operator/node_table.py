@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Job, Node, Risk
+from rendezvousd.common.checkpoints import describe
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
 from rendezvousd.common.text import snapshots
@@ -52,9 +53,11 @@ def node_table(
 def training(job: Job) -> list[str]:
     """Return what the workers of a job have reported of their training; empty: nothing."""
     reports = [node.progress for node in job.nodes or [] if node.progress is not None]
+    saved = job.checkpoint
+    of_checkpoint = [] if saved is None else [f"newest checkpoint: {describe(saved.path, saved.step, saved.age_s)}"]
     if not reports or job.state != "running":
-        return []
-    steps = [it.step for it in reports if it.step is not None]
+        return of_checkpoint
+    steps = [it.step for it in reports if it.step is not None] or [it.own_step for it in reports if it.own_step]
     counts = [it.counted_steps for it in reports if it.counted_steps]
     first, times = reports[0], [it.step_s for it in reports if it.step_s]
     parts = [
@@ -63,7 +66,7 @@ def training(job: Job) -> list[str]:
         *([f"{max(times):.3g} s per step"] if times else []),
         *(f"{name} {value}" for name, value in sorted(first.facts.items())),
     ]
-    lines = [", ".join(parts)] if parts else []
+    lines = [", ".join(parts), *of_checkpoint] if parts else of_checkpoint
     if first.step_in_memory is not None:
         lines.append(f"snapshots: {snapshots(first.step_in_memory, first.step_in_folder or 0)}")
     lines += next((_risk(report.risk) for report in reports if report.risk is not None), [])
@@ -101,5 +104,6 @@ def _step(node: Node) -> str:
     """Return the last finished step, or what the node does instead of steps."""
     if node.progress is None:
         return "-"
-    step = str(node.progress.counted_steps or "-") if node.progress.step is None else str(node.progress.step)
+    counted = node.progress.own_step or node.progress.counted_steps
+    step = str(counted or "-") if node.progress.step is None else str(node.progress.step)
     return f"{step} {node.progress.phase}" if node.progress.phase else step

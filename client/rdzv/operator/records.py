@@ -49,6 +49,24 @@ class Risk(Struct, kw_only=True):
     cost_s: float = 0.0  # the CPU time of a saved step; 0: unknown
 
 
+class Checkpoint(Struct, kw_only=True):
+    """A checkpoint that the script of a job has saved."""
+
+    path: str
+    step: int | None  # of the training
+    age_s: float
+    interval_s: float  # since the checkpoint before it, or since the first step of its round
+
+
+class Unsaved(Struct, kw_only=True):
+    """The training that a stop would lose, as far as one node sees it."""
+
+    steps: int
+    seconds: float
+    handles_sigterm: bool  # so a drain does not wait for the next checkpoint
+    shutdown_timeout_s: float
+
+
 class Progress(Struct, kw_only=True):
     """What the workers of a node have reported with rdzv.progress(), or what was counted for them."""
 
@@ -62,6 +80,9 @@ class Progress(Struct, kw_only=True):
     step_in_folder: int | None = None  # the same, for the shared folder
     risk: Risk | None = None  # only on the first node of a round under --rescue
     counted_steps: int = 0  # in this round, if there is no `step`
+    own_step: int | None = None  # of the training, by the own count of an optimizer, if there is no `step`
+    unsaved: Unsaved | None = None  # null: more than the script's checkpoints keeps the state, or there is none
+    saves_at_stop: bool = False  # the workers call rdzv.should_stop(), or have --rescue
 
 
 class Node(Struct, kw_only=True):
@@ -175,6 +196,8 @@ class Job(Struct, kw_only=True):
     nodes: list[Node] | None
     straggler: Straggler | None = None  # null in a list of jobs, and if all are about equally fast
     busy: str = ""  # the worker that a change of size or the next round waits for
+    checkpoint: Checkpoint | None = None  # the newest one
+    awaits_save: str = ""  # the change that waits for the next one
     rescue_from: str = ""  # with which a later job continues this one
     outage: str = ""  # the failed tries of an outage that is not known to be over
     went_back: str = ""  # the last time that a round began at an earlier step than the job had reached
@@ -310,6 +333,8 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
         ended_unix_s=view.ended_unix_ms / 1000 or None,
         busy=view.busy,
+        checkpoint=_checkpoint(view) if view.HasField("checkpoint") else None,
+        awaits_save=view.awaits_save,
         went_back=view.went_back,
         outage=view.outage,
         rescue_from=view.rescue_from,
@@ -384,6 +409,24 @@ def _progress(it: pb.Progress) -> Progress:
         step_in_folder=it.snapshots.in_folder if it.HasField("snapshots") else None,
         risk=_risk(it.risk) if it.HasField("risk") else None,
         counted_steps=it.counted_steps,
+        own_step=it.own_step if it.HasField("own_step") else None,
+        unsaved=_unsaved(it.unsaved) if it.HasField("unsaved") else None,
+        saves_at_stop=it.saves_at_stop,
+    )
+
+
+def _checkpoint(view: pb.JobView) -> Checkpoint:
+    saved = view.checkpoint
+    step = saved.step if saved.HasField("step") else None
+    return Checkpoint(path=saved.path, step=step, age_s=view.checkpoint_age_ms / 1000, interval_s=saved.interval_s)
+
+
+def _unsaved(unsaved: pb.Unsaved) -> Unsaved:
+    return Unsaved(
+        steps=unsaved.steps,
+        seconds=unsaved.seconds,
+        handles_sigterm=unsaved.cannot_wait,
+        shutdown_timeout_s=unsaved.stop_s,
     )
 
 

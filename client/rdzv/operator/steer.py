@@ -7,11 +7,13 @@ import os
 import sys
 from argparse import Namespace
 
+from rdzv.operator import forecast
 from rdzv.operator.client import Client
+from rdzv.operator.durations import duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
-from rdzv.operator.records import Node
+from rdzv.operator.records import Job, Node
 from rdzv.operator.show import get_job, jobs_with_nodes, missing
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -20,11 +22,12 @@ U32_MAX = 2**32 - 1
 
 def restart(client: Client, options: Namespace, printer: Printer) -> None:
     job = get_job(client, options.job)
+    _print_cost(job, options, printer)
     confirm(options, f"restart all {job.ranks} workers of {job.id}")
     request = pb.RestartRequest(run_id=job.id, reason=_reason(options), grace_ms=_grace_ms(options))
     client.call("Restart", request, pb.RestartReply)
-    saves = " after they have saved their state" if request.grace_ms else ""
-    printer.text(f"{job.id} restarts its workers{saves}. This uses no restart.")
+    within = f" within {duration(options.grace)}" if request.grace_ms else ""
+    printer.text(f"{job.id} restarts its workers{within}. This uses no restart.")
 
 
 def close(client: Client, options: Namespace, printer: Printer) -> None:
@@ -44,12 +47,14 @@ def remove(client: Client, options: Namespace, printer: Printer) -> None:
         ids = ", ".join(job.id for job in jobs)
         raise Failure(ExitCode.USAGE, f"several jobs have a node {options.node!r}: give --job, one of {ids}")
     drained = options.command == "drain"
+    if drained and any(node.name == options.node and node.first_rank is not None for node in jobs[0].nodes or []):
+        _print_cost(jobs[0], options, printer)
     confirm(options, f"{options.command} {options.node} from {jobs[0].id}")
     request = pb.RemoveNodeRequest(run_id=jobs[0].id, node_name=options.node, reason=_reason(options), drain=drained)
     request.grace_ms = _grace_ms(options) if drained else 0
     client.call("RemoveNode", request, pb.RemoveNodeReply)
     if request.grace_ms:
-        printer.text(f"{options.node} leaves {jobs[0].id} when the workers have saved their state.")
+        printer.text(f"{options.node} leaves {jobs[0].id} within {duration(options.grace)}.")
     else:
         printer.text(f"{options.node} is removed from {jobs[0].id}. Its launcher stops the workers and exits.")
 
@@ -64,6 +69,8 @@ def scale(client: Client, options: Namespace, printer: Printer) -> None:
         text = f"--target={target}: {job.id} has {least} to {most} nodes; to change this, give MIN:MAX too"
         raise Failure(ExitCode.USAGE, text)
     nodes = f"{target or least}" if target or least == most else f"{least} to {most}"
+    if (target or most) < job.round_nodes or (options.grace and (target or most) > job.round_nodes):
+        _print_cost(job, options, printer)
     confirm(options, f"let {job.id} run on {nodes} nodes")
     request = pb.SetOptionsRequest(
         run_id=job.id,
@@ -87,6 +94,12 @@ def set_option(client: Client, options: Namespace, printer: Printer) -> None:
     reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} survives {count} worker failures in all from now on.")
     _say_if_lost(reply)
+
+
+def _print_cost(job: Job, options: Namespace, printer: Printer) -> None:
+    if text := forecast.of_stop(job, float(options.grace)):
+        printer.text(text)
+        sys.stdout.flush()  # the question goes to stderr
 
 
 def _say_if_lost(reply: pb.SetOptionsReply) -> None:

@@ -14,14 +14,16 @@ from types import ModuleType
 from typing import Final
 
 from rdzv.compat import library_private, loaded_torch
-from rdzv.page import mine, optimizers, tally
-from rdzv.page.layout import COUNTED, FIRST_STEPS, NO_STEP, Stage, Word
+from rdzv.page import mine, optimizers, saves, sigterm, tally, weights
+from rdzv.page.layout import COUNTED, FIRST_STEPS, NO_STEP, OPTIMIZERS_MAX, Stage, Word, optimizer_words
 
-OPTIMIZERS_MAX = 4096  # in one step; a script may make a new optimizer for each update
+UPDATES_MAX = 4096  # in one step; a script may make a new optimizer for each update
+LOOK_NS = 10_000_000_000  # between two looks at the weights and at the handler of SIGTERM
 
 # plain numbers, because an enum's members take longer to use as an index
 _CHANGED_AT: Final = int(Word.CHANGED_AT)
 _COUNT: Final = int(Word.COUNT)
+_HAS_WRITTEN: Final = int(Word.HAS_WRITTEN)
 
 
 def add_step(words: memoryview[int], now: int, number: int = NO_STEP) -> None:
@@ -47,7 +49,10 @@ class _Counter:
         self._words = page.words[COUNTED:]
         self._updated: set[int] = set()  # the optimizers of this step
         self._engine_update = (0, 0)  # the id of the last engine, and its count of steps
-        self._own: optimizers.OwnCount | None = None
+        self._own: dict[int, optimizers.OwnCount] = {}  # by the id of the optimizer, or of its engine
+        self._weights = weights.Watch(page.words)
+        self._look_at = 0
+        self._looks = False  # in this step
 
     def note_update(self, optimizer: object) -> bool:
         """Return False if this call only continues the last update. ZeRO makes one for each group of parameters."""
@@ -59,19 +64,36 @@ class _Counter:
                 return False
             owner = engine
         words, updated = self._words, self._updated
-        if id(owner) in updated or not words[_COUNT] or len(updated) >= OPTIMIZERS_MAX:
+        if id(owner) in updated or not words[_COUNT] or len(updated) >= UPDATES_MAX:
             updated.clear()
-            if not words[_COUNT]:
-                self._begin_round(owner)
-            add_step(words, time.monotonic_ns())
+            self._begin_step()
         updated.add(id(owner))
-        if self._own is not None and self._own.owner_id == id(owner):
-            self._own.note_update(owner, optimizer)
+        own = self._own.get(id(owner))
+        if own is None and len(self._own) < OPTIMIZERS_MAX:
+            own = self._own[id(owner)] = optimizers.OwnCount(optimizer_words(self.page.words, len(self._own)))
+        if own is not None:
+            own.note_update(owner, optimizer, words[_COUNT])
+        if self._looks and len(updated) <= OPTIMIZERS_MAX:
+            self._weights.look(optimizer)
+        if self.page.words[_HAS_WRITTEN]:
+            saves.after_step(self.page)
         return True
 
-    def _begin_round(self, owner: object) -> None:
+    def _begin_step(self) -> None:
+        now = time.monotonic_ns()
+        if not self._words[_COUNT]:
+            self._begin_round()
+            self._look_at = now + LOOK_NS
+        add_step(self._words, now)
+        self._looks = now >= self._look_at
+        if self._looks:
+            self._look_at = now + LOOK_NS
+        if self._looks or self._words[_COUNT] <= FIRST_STEPS:
+            self.page.words[Word.HAS_OWN_HANDLER] = sigterm.has_own_handler()
+
+    def _begin_round(self) -> None:
         self._words[Word.COMPILED] = loaded_torch.compiled_ns()
-        self._own = optimizers.OwnCount(self._words, owner)
+        self._own.clear()
         if self.page.words[Word.WATCHES_COUNT] and (page := mine.page()) is not None:
             from rdzv.page import evidence, motion
 

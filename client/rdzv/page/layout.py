@@ -12,9 +12,11 @@ PATH = "RENDEZVOUSD_PAGE"  # the variable that has the path of this worker's pag
 VERSION = 1
 # Endings of the path, for the worker's stack and for the socket of its server. See rdzv.page.evidence.
 STACK, SOCKET = ".stack", ".socket"
+NEWS, GUARDED = ".news", ".guarded"  # the same, for its pipe and its list of checkpoints. See rdzv.page.saves
 BYTES = 4096
 NO_STEP = -1
 STEPS = 20  # steps whose times are kept
+OPTIMIZERS_MAX = 8  # whose own counts are followed
 FIRST_STEPS = 3  # of each round; DDP and torch.compile still change their plans in the second one
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
 WAITS = "waiting for the other workers"  # the name of the only phase that does no work
@@ -101,7 +103,7 @@ class Word(enum.IntEnum):
     SAMPLED_PAUSE = 99  # the pause that the next words are about
     NEW_PLACES = 100
     PLACE = 101  # a digest of the present line
-    SAVES = 102  # 1: it is inside a library's function that writes a checkpoint, or compiles between counted steps
+    COMPILES = 102  # 1: it compiles between counted steps
     COLLECTIVES = 103  # grows with those of the script's process groups
     GROUP_TIMEOUT = 104  # the longest of those groups (s)
     UNSAVED_STEPS = 105  # that --rescue-interval has allowed after the step from which this round resumes
@@ -113,11 +115,25 @@ class Word(enum.IntEnum):
     PRINTED_STEP = 111  # from the launcher: the last STEP that it has taken from the output, plus 1
     HAS_OPTIMIZER = 112  # 1: the script has made one
     MAY_REPORT = 113  # 1: the script has imported rdzv, so its first updates may be trials before its own reports
-    # See rdzv.page.optimizers. These are in the second set of words.
-    OPTIMIZER = 114  # a digest of the first one that has made an update; 0: its own count is not known
-    OPTIMIZER_BEGAN = 115  # its own count before this round
-    OPTIMIZER_UPDATES = 116  # in this round
-    OPTIMIZER_SEEN = 117  # COUNT at the last of them
+    HAS_OWN_HANDLER = 121  # 1: the script handles SIGTERM itself, and not only its framework
+    HAS_NAN = 122  # 1: see rdzv.page.weights
+    # See rdzv.page.saves. The launcher writes all but the first one.
+    HAS_WRITTEN = 144  # 1: it has begun a save since its last counted step
+    SAVING = 145  # 1: its training thread is in the middle of a save
+    SAVE_GATE = 146  # 1: it begins no further file
+    HOLD = 147  # 1: it pauses at the first step after a save
+    RELEASED = 148  # it need not pause until this step, by `mark_of`
+    GUARD = 149  # 1: it must not replace or delete the checkpoints in its list
+    OPTIMIZERS = 160  # the first of OPTIMIZERS_MAX groups of OptimizerWord
+
+
+class OptimizerWord(enum.IntEnum):
+    """Index of a word in the group of one optimizer. See rdzv.page.optimizers."""
+
+    DIGEST = 0  # 0: its own count is not known
+    BEGAN = 1  # its own count before this round, plus 1; 0: it was not read
+    UPDATES = 2  # in this round
+    SEEN = 3  # COUNT at the last of them
 
 
 class Stage(enum.IntEnum):
@@ -152,3 +168,15 @@ FACTS = 2048  # lines of "name=value"
 FACTS_BYTES = 1016
 # The index at which a second set of words begins. It has only the times and the tally of rdzv.page.counting.
 COUNTED = 384
+
+
+def mark_of(words: memoryview[int]) -> int:
+    """Return the steps of this round: those of the optimizers, or else those that the script has reported."""
+    reported = words[Word.TIMED] + bool(words[Word.FIRST_STEP_AT])
+    return words[COUNTED + Word.COUNT] or words[Word.UPDATES] or reported
+
+
+def optimizer_words(words: memoryview[int], index: int) -> memoryview[int]:
+    """Return the words of the optimizer that has made its first update after `index` others."""
+    first = Word.OPTIMIZERS + index * len(OptimizerWord)
+    return words[first : first + len(OptimizerWord)]

@@ -32,7 +32,6 @@ _WAITS = (
     *("/threading.py", "/queue.py", "/selectors.py", "/subprocess.py", "/multiprocessing/", "/concurrent/futures/"),
     *("/utils/data/dataloader.py", "/stateful_dataloader.py", "/distributed_c10d.py", "/c10d_logger.py", _OURS),
 )
-_SAVERS = ("/torch/serialization.py", "/checkpoint/state_dict_saver.py", "/safetensors/torch.py")
 _COMPILERS = ("/_dynamo/convert_frame.py", "/_inductor/async_compile.py")  # they may wait for other processes
 
 _training_thread = 0
@@ -135,9 +134,7 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
         words[Word.MOVES] = trail.moves
         words[Word.NEW_PLACES] = trail.new_places
         words[Word.PLACE] = _digest(stack)
-        saves = any(line.function.startswith("save") and _is_in(line, _SAVERS) for line in stack)
-        compiles = bool(words[Word.WATCHES_COUNT]) and any(_is_in(line, _COMPILERS) for line in stack)
-        words[Word.SAVES] = saves or compiles
+        words[Word.COMPILES] = bool(words[Word.WATCHES_COUNT]) and any(_is_in(line, _COMPILERS) for line in stack)
         with _in_torch:
             words[Word.COLLECTIVES] = loaded_torch.count_collectives()
         words[Word.SAMPLED_PAUSE] = number

@@ -26,6 +26,7 @@ NAP_S = 0.005
 LOOK_S = 0.1
 EARLY_S = 60.0  # in which a script usually sets its handlers
 IDLE_S = 2  # between later looks at them. The launcher wakes the thread for a signal
+_LIGHTNING = ("lightning.", "pytorch_lightning.")
 
 
 def protect_worker(page: mine.Page) -> None:
@@ -45,6 +46,15 @@ def has_handler() -> bool:
     """Return whether a SIGTERM would run code of the script."""
     handler = signals.handler_of(signal.SIGTERM)
     return handler is not _ask_launcher and getattr(handler, "rdzv_has_own", callable(handler))
+
+
+def has_own_handler() -> bool:
+    """Return the same, but without the handlers that Lightning sets in each training."""
+    parts = getattr(signals.handler_of(signal.SIGTERM), "signal_handlers", None)
+    if not isinstance(parts, list):
+        return has_handler()
+    handlers = (part for part in parts if callable(part) and part is not _ask_launcher)
+    return any(not str(getattr(part, "__module__", "")).startswith(_LIGHTNING) for part in handlers)
 
 
 def await_signal(page: mine.Page) -> bool:

@@ -26,7 +26,7 @@ from rendezvousd.core.model import (
     Round,
     StopPlan,
 )
-from rendezvousd.core.rules import rescue
+from rendezvousd.core.rules import rescue, saves
 from rendezvousd.core.rules.admit import block
 from rendezvousd.core.rules.report import depart, leave
 from rendezvousd.core.rules.root_cause import add_cause, conclude, give_up_seat, give_up_surplus
@@ -119,6 +119,12 @@ def due_at(job: Job) -> float | None:
     return None if round_ is None or round_.stop is None else round_.stop.until_at
 
 
+def wakes_at(job: Job) -> float | None:
+    """Return when `advance` has something to do. None: only after a report."""
+    until_at = saves.stop_until_at(job) if job.counts.refused else None
+    return due_at(job) if until_at is None else until_at
+
+
 def grace_left_s(job: Job, now: float) -> float:
     """Return how long the workers of a drained node may still take."""
     until_at = due_at(job)
@@ -149,8 +155,11 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
     if rescue.goes_on(job) and now < round_.stop.until_at:
         return job  # a drained node may have the only copy of its step
     over = job.running is None or round_.trainers_in(round_.ends) >= len(round_.seats)
-    if over or counts.refused or now >= round_.stop.until_at:
+    awaits_save = (until_at := saves.stop_until_at(job)) is not None and now < until_at
+    if over or (counts.refused and not awaits_save) or now >= round_.stop.until_at:
         return _finish(job, round_, limits, now)
+    if counts.refused:
+        return job
     if round_.stop.call or counts.promised < len(round_.seats) - round_.trainers_in(round_.given_up):
         return job
     call = max(node.promise.call for node in job.nodes.values() if node.member)
@@ -164,6 +173,8 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     assert plan is not None
     in_order = sorted(job.nodes.values(), key=lambda node: (node.uid != plan.cause.uid, node.arrival))
     refusals = [node.promise.refusal for node in in_order if node.promise.refusal]
+    if refusals and saves.is_saved(job):
+        refusals = ["the script has just saved a checkpoint"]
     drained = {node.uid: node.drain for node in in_order if node.drain is not None}  # the first may be the root cause
     cause = replace(plan.cause, at=now, note=refusals[0] if refusals else "")  # a failure until now comes first
     job = replace(job, round=replace(round_, stop=None))

@@ -10,6 +10,7 @@ from rendezvousd.core.model import CauseKind, GrowthBackoff, Job, Round
 
 # Breaks that do not mean that a round was unhealthy.
 DELIBERATE = (CauseKind.GROWTH, CauseKind.OPERATOR, CauseKind.RESTART_REQUESTED)
+GUEST_S = 30.0  # a node that is lost this soon after a growth has hardly trained
 
 
 def growth_due_at(job: Job) -> float | None:
@@ -28,7 +29,8 @@ def growth_due_at(job: Job) -> float | None:
         return None
     if shape.is_short(job):  # no round could follow, as after an operator has raised the minimum
         return None
-    allowed_at = round_.sealed_at + job.backoff.required_s
+    replaces = len(round_.seats) < job.work.full_size
+    allowed_at = round_.sealed_at + (0.0 if replaces else job.backoff.required_s)
     if spec.target_nodes:
         return max(job.waiting_at + (0.0 if missing(job) == 0 else spec.timing.join_s), allowed_at)
     due_at = job.waiting_at
@@ -37,7 +39,7 @@ def growth_due_at(job: Job) -> float | None:
     if spec.grow is not Grow.NOW:
         quiet_at = max(job.last_arrival_at, job.waiting_at) + spec.timing.growth_delay_s
         due_at = min(quiet_at, job.waiting_at + spec.timing.growth_delay_max_s)
-    return max(due_at, allowed_at, _backed_off_until(job, job.waiting_at))
+    return due_at if replaces else max(due_at, allowed_at, _backed_off_until(job, job.waiting_at))
 
 
 def missing(job: Job) -> int:
@@ -91,10 +93,30 @@ def joining(job: Job) -> int:
 
 def note_waiting(job: Job, now: float) -> Job:
     """Return the job with `waiting_at` set or cleared. Only ready nodes count."""
+    job = _note_loss(job)
     waits = job.running is not None and joining(job) > 0
     if waits == (job.waiting_at is not None):
         return job
     return replace(job, waiting_at=now if waits else None)
+
+
+def _note_loss(job: Job) -> Job:
+    """Return the job that knows whether its rounds lack nodes that were lost.
+
+    Rule "Replacement": The growth back-off does not delay nodes that take the places of lost ones. A node that is lost
+    soon after its own admission leaves no such place.
+    Why: The back-off is for nodes that come and go, and the job would run at a part of its size for minutes.
+    Checked in tests/daemon/unit/core/rules/test_growth.py.
+    """
+    round_ = job.round
+    if round_ is None or round_.broken_at is None or round_.cause is None or not round_.final:
+        return job
+    is_loss = round_.cause.kind in (CauseKind.NODE_LOST, CauseKind.NODE_LEFT)
+    is_guest = round_.admitted and round_.broken_at - round_.sealed_at < GUEST_S
+    if len(round_.seats) < job.work.full_size:
+        return job
+    full_size = len(round_.seats) if is_loss and not is_guest else 0
+    return job if full_size == job.work.full_size else replace(job, work=replace(job.work, full_size=full_size))
 
 
 def backoff_after(job: Job, round_: Round) -> GrowthBackoff:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import Grow
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, NodeUid, Round
-from rendezvousd.core.rules import agreed_stop, alerts, growth
+from rendezvousd.core.rules import agreed_stop, alerts, growth, saves
 from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
 from rendezvousd.core.rules.work import answered
 from rendezvousd.core.work import Change
@@ -37,8 +37,12 @@ def settle(job: Job, now: float) -> Job:
         change = _ask(job, round_, now)
     if change.due_at is not None and now >= change.due_at:
         change = replace(change, waits=Map({uid: why for uid, why in change.waits.items() if why}), due_at=None)
-    if change.waits:
-        return job if change is job.work.change else _with(job, change)
+    if change.grows != (cause.kind is CauseKind.GROWTH):
+        change = replace(change, grows=not change.grows)
+    job = _with(job, change)
+    until_at = saves.growth_until_at(job)
+    if change.waits or (until_at is not None and now < until_at):
+        return job
     return _resize(_with(job, None), cause, change, now)
 
 
@@ -46,7 +50,9 @@ def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
     if job.silence.nodes:
         return None
-    return growth.growth_due_at(job) if job.work.change is None else job.work.change.due_at
+    if (change := job.work.change) is None:
+        return growth.growth_due_at(job)
+    return change.due_at if change.waits else saves.growth_until_at(job)
 
 
 def has_surplus(job: Job) -> bool:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from rendezvousd.core import shape
 from rendezvousd.core.counts import stop_due_at, update_node
 from rendezvousd.core.model import Job, Node, OfferState, Round
-from rendezvousd.core.rules import awaited, rescued, trainings, verdicts
+from rendezvousd.core.rules import awaited, rescued, saves, trainings, verdicts
 from rendezvousd.core.work import Change, Reached, Work
 
 
@@ -29,6 +29,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     if work is None or work == before:
         return job
     job = awaited.note(_note_rounds(job, work), node, work)
+    job = saves.note(job, node, work, before, now)
     job = verdicts.adopt(job, work.memo, now)
     job = trainings.note(note_reached(job, work.reached), work)
     if job.work.change is not None and node.member and not node.spec.is_service:

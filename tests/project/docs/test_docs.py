@@ -58,6 +58,7 @@ OTHERS |= {"namespace", "create-namespace", "set", "from-file", "go-opt"}  # of 
 OTHERS |= {"container-image", "container-mounts", "container-workdir", "bind", "nv"}  # of pyxis and Apptainer
 OTHERS |= {"wandb-key", "local_rank", "local-rank"}  # of scripts
 OTHERS |= {"subprocesses", "pid"}  # of py-spy
+OTHERS |= {"resume-from-checkpoint", "experiment"}  # of the examples of Transformers, and of timm
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
 TEXTS = (*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")
 LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")

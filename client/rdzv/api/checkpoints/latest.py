@@ -6,9 +6,10 @@ import heapq
 import logging
 import os
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv.api.checkpoints import deepspeed, layouts, megatron, names, placeholder, unknown
 from rdzv.api.checkpoints.files import Incomplete
@@ -20,6 +21,22 @@ log = logging.getLogger("rdzv.checkpoints.latest")
 UNKNOWN_MAX = 20  # each of these files is opened
 
 _searched: set[str] = set()
+
+
+class Search(NamedTuple):
+    """Who searches for a checkpoint."""
+
+    world_size: int = 0  # 0: unknown
+    on_warning: Callable[[str], None] | None = None
+    may_repair: bool = True  # it removes the truncated random states of the checkpoint that it returns
+
+    def warn(self, text: str) -> None:
+        if self.on_warning is not None:
+            self.on_warning(text)
+
+    def skip(self, path: Path, error: Exception) -> None:
+        reason = f"{Path(error.filename).name} is missing" if isinstance(error, FileNotFoundError) else error
+        self.warn(f"skipping the incomplete checkpoint {path}: {reason}")
 
 
 def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
@@ -37,23 +54,30 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
         raise ValueError(f"rdzv.latest_checkpoint needs a path on a mounted file system, not {text!r}")
     root = Path(text).expanduser()
     _searched.add(os.path.realpath(root))
+    warn = _log if os.environ.get("LOCAL_RANK", "0") == "0" else None  # one worker logs for its node
+    newest = choose(root, Search(int(os.environ.get("WORLD_SIZE") or 0), warn))
+    return None if newest is None else str(newest.path)
+
+
+def choose(root: Path, search: Search) -> Checkpoint | None:
+    """Return the newest complete checkpoint. It raises what `latest_checkpoint` does."""
     candidates = _candidates(root)
-    identified = _identified(candidates)
+    identified = _identified(candidates, search)
     checkpoints = identified if root in candidates else layouts.without_side_files(identified)
-    loadable = _loadable(_newest_first(checkpoints))
+    loadable = _loadable(_newest_first(checkpoints), search)
     newest, lost = next(loadable, (None, None))
     if newest is not None and lost is not None:
         older = next((checkpoint for checkpoint, lacks in loadable if lacks is None), None)
-        newest = _without_random_state(newest, lost, older)
-    if _logs_for_node() and root not in candidates:
-        _name_unknown(root, set(candidates) - {it.path for it in identified if it not in checkpoints}, newest)
+        newest = _without_random_state(newest, lost, older, search)
+    if search.on_warning is not None and root not in candidates:
+        _name_unknown(root, set(candidates) - {it.path for it in identified if it not in checkpoints}, newest, search)
     if newest is None:
         return None
     if newest.path != root and newest.path.is_file() and not layouts.has_known_name(newest):
-        _warn(f"latest_checkpoint returns {newest.path}, because it has the state of an optimizer")
-    if 0 < (ranks := layouts.random_states(newest.path)) < int(os.environ.get("WORLD_SIZE") or 1):
-        _warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
-    return str(newest.path)
+        search.warn(f"latest_checkpoint returns {newest.path}, because it has the state of an optimizer")
+    if 0 < (ranks := layouts.random_states(newest.path)) < search.world_size:
+        search.warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
+    return newest
 
 
 def was_searched(directory: Path) -> bool:
@@ -99,13 +123,13 @@ def _is_complete(path: Path) -> bool:
     return True
 
 
-def _identified(paths: list[Path]) -> list[Checkpoint]:
+def _identified(paths: list[Path], search: Search) -> list[Checkpoint]:
     found = []
     for path in paths:
         try:
             found.append(layouts.identify(path))
         except (Incomplete, FileNotFoundError) as error:
-            _skip(path, error)
+            search.skip(path, error)
     return found
 
 
@@ -127,13 +151,17 @@ def _newest_first(found: list[Checkpoint]) -> list[Checkpoint]:
     return list(heapq.merge(*(series[form] for form in sorted(series)), key=age, reverse=True))
 
 
-def _loadable(checkpoints: list[Checkpoint]) -> Iterator[tuple[Checkpoint, LostRandomState | None]]:
+def _loadable(checkpoints: list[Checkpoint], search: Search) -> Iterator[tuple[Checkpoint, LostRandomState | None]]:
     mixed, found = None, False
     for checkpoint, before in zip(checkpoints, [*checkpoints[1:], None], strict=False):
         try:
-            lost = None if placeholder.is_offered(checkpoint.path) else layouts.verify(checkpoint, before)
+            lost = (
+                None
+                if placeholder.is_offered(checkpoint.path)
+                else layouts.verify(checkpoint, before, search.world_size)
+            )
         except (Incomplete, FileNotFoundError) as error:
-            _skip(checkpoint.path, error)
+            search.skip(checkpoint.path, error)
             if mixed is None and isinstance(error, Overwritten):
                 mixed = checkpoint
         else:
@@ -146,7 +174,9 @@ def _loadable(checkpoints: list[Checkpoint]) -> Iterator[tuple[Checkpoint, LostR
         )
 
 
-def _without_random_state(newest: Checkpoint, lost: LostRandomState, older: Checkpoint | None) -> Checkpoint | None:
+def _without_random_state(
+    newest: Checkpoint, lost: LostRandomState, older: Checkpoint | None, search: Search
+) -> Checkpoint | None:
     """Repeat at most one interval between saves to get the random numbers of an undisturbed run.
 
     Trainer may have removed the checkpoint before the newest one already (save_total_limit).
@@ -154,31 +184,20 @@ def _without_random_state(newest: Checkpoint, lost: LostRandomState, older: Chec
     reason = f"{lost.paths[0].name} is missing or truncated"
     step = newest.counters.get("checkpoint", 0)
     if step == lost.save_steps if older is None else step - older.counters.get("checkpoint", 0) <= lost.save_steps:
-        _skip(newest.path, Incomplete(reason))
+        search.skip(newest.path, Incomplete(reason))
         return older
     for path in lost.paths:  # Trainer accepts a missing file, and fails on a truncated one
-        if path.exists():
+        if search.may_repair and path.exists():
             path.unlink(missing_ok=True)
-    _warn(f"resuming from {newest.path} with other random numbers: {reason}")
+    search.warn(f"resuming from {newest.path} with other random numbers: {reason}")
     return newest
 
 
-def _name_unknown(root: Path, known: set[Path], chosen: Checkpoint | None) -> None:
+def _name_unknown(root: Path, known: set[Path], chosen: Checkpoint | None, search: Search) -> None:
     if paths := [str(it) for it in islice(unknown.newer(root, known, chosen), UNKNOWN_MAX)]:
         result = "finds no checkpoint" if chosen is None else f"returns {chosen.path}"
-        _warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed(paths)}")
+        search.warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed(paths)}")
 
 
-def _skip(path: Path, error: Exception) -> None:
-    reason = f"{Path(error.filename).name} is missing" if isinstance(error, FileNotFoundError) else error
-    _warn(f"skipping the incomplete checkpoint {path}: {reason}")
-
-
-def _logs_for_node() -> bool:
-    """Return whether this is the worker that logs for its node."""
-    return os.environ.get("LOCAL_RANK", "0") == "0"
-
-
-def _warn(text: str) -> None:
-    if _logs_for_node():
-        log.warning("rdzv: %s", text)
+def _log(text: str) -> None:
+    log.warning("rdzv: %s", text)

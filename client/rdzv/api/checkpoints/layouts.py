@@ -6,7 +6,6 @@ necessary, but not sufficient.
 
 from __future__ import annotations
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -122,8 +121,9 @@ def _last_file(path: Path) -> Path:
     )
 
 
-def verify(checkpoint: Checkpoint, before: Checkpoint | None) -> LostRandomState | None:
-    """Check all files of a checkpoint. `before`: the next older one. Raises Incomplete, OSError."""
+def verify(checkpoint: Checkpoint, before: Checkpoint | None, world_size: int = 0) -> LostRandomState | None:
+    """Check all files of a checkpoint. `before`: the next older one. `world_size`: of the round that will load it.
+    Raises Incomplete, OSError."""
     folder = checkpoint.path
     if not folder.is_dir():
         _verify_companions(folder)
@@ -139,7 +139,7 @@ def verify(checkpoint: Checkpoint, before: Checkpoint | None) -> LostRandomState
     if checkpoint.last_file.name == "meta.pt":
         (folder / ".metadata").stat()
     if checkpoint.last_file.name == ACCELERATE_STATE:
-        _verify_accelerate(folder, before)
+        _verify_accelerate(folder, before, world_size)
     # A folder with the step in its name holds one step only. Times do not count there, because a copy changes them.
     if not names.counters(folder.resolve().name) and not checkpoint.last_file.name.endswith("_states.pt"):
         _check_times(checkpoint, paths)
@@ -196,13 +196,13 @@ def random_states(folder: Path) -> int:
     return len(list(folder.glob("random_states_*.pkl")))
 
 
-def _verify_accelerate(folder: Path, before: Checkpoint | None) -> None:
+def _verify_accelerate(folder: Path, before: Checkpoint | None, world_size: int) -> None:
     """Each rank writes its random state last. No file has the number of ranks, so a smaller one than in the checkpoint
     before counts as a loss, unless the job has this size now."""
     if not any(_WEIGHTS.fullmatch(it.name) for it in folder.iterdir()):
         raise Incomplete("it has no weights")
     ranks = max(random_states(folder), _sharding_ranks(folder))
-    if before is not None and str(ranks) != os.environ.get("WORLD_SIZE"):
+    if before is not None and ranks != world_size:
         ranks = max(ranks, random_states(before.path))
     for rank in range(ranks):
         (folder / f"random_states_{rank}.pkl").stat()

@@ -141,6 +141,8 @@ def drain(agent: Agent, fact: DrainRequested, now: float) -> tuple[Agent, list[O
         return replace(agent, leaving=LeaveRequested(signal=0, reason=fact.reason, drained=True)), []
     agent = replace(agent, drain=fact, drain_until=now + fact.grace_s)
     text = messages.draining(fact, has_step=agent.rescue.has_advanced)
+    if agent.trains_plainly:  # the daemon's line follows if a checkpoint is worth a wait
+        text = f"{fact.reason}: this node leaves within {min(fact.grace_s, fact.notice_s):g} s"
     return agent, [] if agent.no_processes else [LogLine(Topic.NEWS, text)]
 
 
@@ -162,8 +164,9 @@ def take_part(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if not group.stop_prepared:
         group = replace(group, stop_prepared=True)
         if group.phase is WorkerGroupPhase.RUNNING:
-            if agent.drain is not None and agent.drain.signal and not agent.rescue.has_advanced:
-                # The first step may not get to its end, and the signal has had its line.
+            # The first step may not get to its end, and the signal has had its line.
+            is_in_doubt = agent.drain is not None and agent.drain.signal and not agent.rescue.has_advanced
+            if is_in_doubt or agent.trains_plainly:
                 return replace(agent, worker_group=group), [PrepareStop(group.round_uid)]
             told = LogLine(Topic.NEWS, messages.stop_wanted(wanted.reason), kind=LineKind.OF_JOB)
             return replace(agent, worker_group=group), [told, PrepareStop(group.round_uid)]

@@ -27,7 +27,7 @@ def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[Event]]:
     outage_round = seen.outage_round
     if agent.hosts.outage and outage_round is None:
         cause = agent.desired_state.cause if agent.desired_state is not None else None
-        why = agent.hosts.outage if cause is None else notices.with_exception(cause.text, _output(agent, cause))
+        why = agent.hosts.outage if cause is None else notices.with_exception(cause.text, output_of(agent, cause))
         events.append(notices.of_outage(why))
     if agent.hosts.outage:
         outage_round = agent.verdict.round
@@ -45,11 +45,11 @@ def of_exit(agent: Agent, end: Exit) -> Event | None:
     has_no_daemon = agent.away is not None or agent.unstored is not None
     has_ended = isinstance(agent.final_status, Ended)
     if is_notifier and (has_ended or has_no_daemon or not agent.hosts.has_others):
-        return Event(END, (notices.with_exception(end.text, _output(agent, end.cause)),), exit_code=end.code)
+        return Event(END, (notices.with_exception(end.text, output_of(agent, end.cause)),), exit_code=end.code)
     return None
 
 
-def _output(agent: Agent, cause: Cause | None) -> str:
+def output_of(agent: Agent, cause: Cause | None) -> str:
     """Return the last output of a root cause. The daemon sends it only once."""
     if cause is None or cause.failure is None:
         return ""

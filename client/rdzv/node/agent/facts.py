@@ -14,6 +14,7 @@ from msgspec import Struct
 from rdzv.node.agent.hardware import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
+from rendezvousd.common.checkpoints import Checkpoints, Unsaved
 from rendezvousd.common.model import COLLECTIVE, SPAWN, WorkerEvidence
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import Pauses
@@ -125,6 +126,14 @@ class SpawnFailed(Struct, frozen=True, kw_only=True):
     kind: str = SPAWN
 
 
+class LoadFault(enum.Enum):
+    """Why a worker could not load a file before its first step."""
+
+    TORN = enum.auto()  # or it is incomplete
+    REFUSED = enum.auto()  # it is whole, and the script or torch does not take it
+    MAY_PASS = enum.auto()  # storage, memory or a peer has failed
+
+
 class WorkerEnded(Struct, frozen=True, kw_only=True):
     round_uid: str
     local_rank: int
@@ -140,6 +149,7 @@ class WorkerEnded(Struct, frozen=True, kw_only=True):
     stopped: bool = False  # it ended because should_stop() returned True
     step: int | None = None  # the last one that all workers of the node have finished; None: none was reported
     life: ForkedLife | None = None
+    load_fault: LoadFault | None = None
 
     @property
     def is_late(self) -> bool:
@@ -221,6 +231,30 @@ class Measured(Struct, frozen=True):
     round_uid: str
     value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | Stalled | ChaosFault | None
     text: str = ""  # with a RefusedUpdate: where the script is
+
+
+class SavesSeen(Struct, frozen=True, kw_only=True):
+    """What the launcher sees of its workers' saves. See rdzv.node.agent.save_watch."""
+
+    round_uid: str = ""
+    is_saving: bool = False  # a worker is in the middle of a save that moves
+    has_stepped: bool = False
+    is_plain: bool = False  # they train, and only the script's own checkpoints keep their state
+    unsaved: Unsaved | None = None  # as in Work
+
+
+class CheckpointsSeen(Struct, frozen=True):
+    """This node knows more of the job's checkpoints."""
+
+    checkpoints: Checkpoints
+
+
+class OverwriteRefused(Struct, frozen=True, kw_only=True):
+    """A worker of a guarded round waits before a change of this checkpoint, and no rank has resumed."""
+
+    round_uid: str
+    local_rank: int
+    path: str
 
 
 class PausesLearnt(Struct, frozen=True):
@@ -477,6 +511,9 @@ Fact: TypeAlias = (
     | Continuable
     | Alerted
     | PausesLearnt
+    | SavesSeen
+    | CheckpointsSeen
+    | OverwriteRefused
     | Surveyed
     | ScriptRead
     | SignFact

@@ -1,6 +1,8 @@
-"""Notice by an optimizer's own count that a restart has lost steps, in a script that reports none. Pure."""
+"""Notice by the optimizers' own counts that a restart has lost steps, in a script that reports none. Pure."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -8,18 +10,30 @@ from rdzv.node.agent.work import REPEATED_STEPS
 
 
 class OptimizerCount(Struct, frozen=True, kw_only=True):
-    """The own count of a worker's first optimizer in one round."""
+    """The own count of one optimizer of a worker in one round."""
 
     digest: int  # of its class and the shapes of its parameters
     began: int  # before the round
     reached: int
 
 
-def alert(number: int, before: OptimizerCount | None, after: OptimizerCount) -> str:
-    """Return the line about round `number`. Empty: it has lost no steps, or the optimizers cannot be matched."""
-    if before is None or before.digest != after.digest or after.began >= before.reached - REPEATED_STEPS:
+def alert(
+    number: int, before: Sequence[OptimizerCount], after: Sequence[OptimizerCount], saved_step: int | None = None
+) -> str:
+    """Return the line about round `number`. Empty: it has resumed as well as it could, or the optimizers cannot be
+    matched. `saved_step`: of the job's newest checkpoint; None: it has none, or the step is unknown.
+
+    A script may save only some of its optimizers, so the one that has kept the most counts.
+    """
+    digests = {count.digest for count in before}
+    if not digests or digests != {count.digest for count in after}:
         return ""
-    text = f"round {number} went back from step {before.reached} to step {after.began} of the optimizer"
-    if after.began:
-        return text
-    return f"{text}, which begins again; to resume, load a checkpoint with its state in the script, or give --rescue"
+    began, reached = max(count.began for count in after), max(count.reached for count in before)
+    newest = max(count.began for count in before) if saved_step is None else saved_step
+    if began >= reached - REPEATED_STEPS or (began > 0 and began >= newest - REPEATED_STEPS):
+        return ""
+    text = f"round {number} went back from step {reached} to step {began} of the optimizer"
+    if began:
+        return f"{text}, although the job had a checkpoint of step {newest}"
+    cure = "load a checkpoint with its state in the script, or give --resume-args or --rescue"
+    return f"{text}, which begins again; to resume, {cure}"

@@ -12,6 +12,7 @@ from typing import TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, Unsaved
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import Hosts
@@ -185,6 +186,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     getting_ready: str = ""  # to print
     awaited_services: str = ""  # no worker that trains starts until it is empty
     verdict: Verdict = Verdict()
+    checkpoints: Checkpoints = NO_CHECKPOINTS
+    awaits_save: str = ""  # to print
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
 
@@ -271,6 +274,8 @@ class Work(Struct, frozen=True, kw_only=True):
     program: Program | None = None
     late_round: int = 0
     has_link: bool = False
+    checkpoints: Checkpoints = NO_CHECKPOINTS
+    unsaved: Unsaved | None = None
     memo: bytes = b""
     begun_round: int = 0
     duties: int = 0

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import (
     agreed_stop,
     bad_host,
+    checkpoints,
     first_failure,
     messages,
     rescue,
@@ -22,6 +23,7 @@ from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
     HangSuspected,
+    LoadFault,
     MasterReached,
     MasterUnreachable,
     Measured,
@@ -298,6 +300,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
     verdict = worker_group.verdict
     is_same_error = verdict.error == error_of(fact.text, fact.exit_code, fact.signal)
     is_expected = bool(agent.rescue.unfit) or (is_same_error and (verdict.is_try or worker_group.is_probe))
+    is_expected = is_expected or fact.load_fault is LoadFault.TORN
     is_suspect = agent.learned_imports.may_have_caused(fact) or agent.taken_files.may_have_caused(fact, worker_group)
     kind = PRELOAD if fact.is_late or (is_suspect and not is_expected) else fact.kind
     failure = Failure(
@@ -319,6 +322,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
     is_stuck = not (fact.victim or kind) and verdicts.is_stuck(
         replace(agent, worker_group=worker_group), fact.step, failure
     )
+    is_stuck = is_stuck or (not (fact.victim or kind) and checkpoints.cannot_resume(agent, worker_group, fact))
     return _failed(worker_group, replace(failure, kind=NO_PROGRESS) if is_stuck else failure)
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import (
     agreed_stop,
     bad_host,
+    checkpoints,
     first_failure,
     gate,
     late_seats,
@@ -67,6 +68,7 @@ def settle(agent: Agent, now: float) -> Step:
         work.follow,
         vitals.follow,
         signs.follow,
+        checkpoints.follow,
         _stop_workers,
         rescue.follow,
         survivors.release_stop,
@@ -210,6 +212,7 @@ def _order_stop(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
     agent = replace(agent, phases_since=None)
     keep = next_round and agent.break_kind != RESTART_REQUESTED
     stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round)
+    stop = replace(stop, save_s=checkpoints.save_s(agent, worker_group, waited_s))
     return survivors.stop(agent, replace(stop, given_up=rescue.frozen(agent)), now, keep=keep)
 
 
@@ -367,6 +370,8 @@ def _end(agent: Agent, now: float) -> Step:
         return agent, []
     if not exit_.code:
         exit_ = replace(exit_, text=exit_.text + vitals.reservation(agent))
+    if exit_.has_failed:
+        exit_ = replace(exit_, text="; ".join((exit_.text, *checkpoints.explanations(agent))))
     if exit_.is_outcome and agent.mixed_jobs:
         exit_ = replace(exit_, text=f"{exit_.text}; warning: {agent.mixed_jobs}")
     group = agent.worker_group

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rdzv.node.agent.facts import DrainRequested, LeaveRequested, Surveyed
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested, SavesSeen, Surveyed
 from rdzv.node.agent.gate_state import Gate, unreaped
 from rdzv.node.agent.hardware import GPU
 from rdzv.node.agent.learned_imports import LearnedImports
@@ -21,6 +21,7 @@ from rdzv.node.agent.set_up_state import SetUp
 from rdzv.node.agent.signs_state import Signs
 from rdzv.node.agent.starts import Starts
 from rdzv.node.agent.taken_files import TakenFiles
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
@@ -63,6 +64,8 @@ class Config(Struct, frozen=True, kw_only=True):
     late_seats: bool = False  # see rdzv.node.agent.late_seats
     nproc_per_node: int = 1
     max_restarts: int = 0
+    min_nodes: int = 1
+    max_nodes: int = 1
     leave_round_s: float = 10.0  # how long they may take to leave it
     waits_for_first_failure: bool = False  # see rdzv.node.agent.first_failure
     reads_hardware: bool = False  # see rdzv.node.agent.gate
@@ -142,6 +145,11 @@ class Agent(Struct, frozen=True, kw_only=True):
     rescue_from: str = ""  # see Work in rendezvous.proto
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     pauses: Pauses = NO_PAUSES  # of the job
+    checkpoints: Checkpoints = NO_CHECKPOINTS  # the same
+    saves: SavesSeen = SavesSeen()  # of the round that it names. It changes too often for `worker_group`
+    trained_round: int = 0  # the last one in which a worker of this node has made a step
+    ended_by: str = ""  # what has broken that round, for people
+    awaits_save_printed: str = ""
     signs: Signs = Signs()
     program: Program | None = None
     late_round: int = 0  # of the job; as in Work
@@ -218,6 +226,26 @@ class Agent(Struct, frozen=True, kw_only=True):
         if desired_state is None or worker_group is None or desired_state.cause is None or self.is_current:
             return ""
         return desired_state.cause.kind if desired_state.watermark.round_uid == worker_group.round_uid else ""
+
+    @property
+    def is_saving(self) -> bool:
+        """Return whether a worker of this node is in the middle of a save that moves."""
+        group = self.worker_group
+        return (
+            group is not None
+            and not group.terminated
+            and self.saves.round_uid == group.round_uid
+            and self.saves.is_saving
+        )
+
+    @property
+    def trains_plainly(self) -> bool:
+        """Return whether the workers train, and only the script's own checkpoints keep their state."""
+        return (
+            self.worker_group is not None
+            and self.saves.round_uid == self.worker_group.round_uid
+            and self.saves.is_plain
+        )
 
     @property
     def holds_state(self) -> bool:
@@ -301,6 +329,8 @@ def _work(agent: Agent) -> Work:
         of_job = replace(of_job, decisions=agent.decisions)
     if agent.away is not None or desired is None or desired.work.pauses != agent.pauses:
         of_job = replace(of_job, pauses=agent.pauses)
+    if agent.away is not None or desired is None or desired.work.checkpoints != agent.checkpoints:
+        of_job = replace(of_job, checkpoints=agent.checkpoints)
     if config.late_seats and agent.no_processes and not agent.is_current:
         of_job = replace(of_job, late_seat=_late_seat(agent))
     if group is None:
@@ -313,6 +343,7 @@ def _work(agent: Agent) -> Work:
         answers=answers,
         busy=agent.rescue.busy or (busy[0] if busy and (answers or waits) else ""),
         saves=group.saves,
+        unsaved=agent.saves.unsaved if agent.trains_plainly and not group.terminated else None,
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,
         went_back=group.went_back,

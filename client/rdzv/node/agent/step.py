@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import (
     agreed_stop,
+    checkpoints,
     decisions,
     gate,
     hangs,
@@ -46,6 +47,7 @@ from rdzv.node.agent import (
 from rdzv.node.agent.facts import (
     Alerted,
     CannotHost,
+    CheckpointsSeen,
     CommandChecked,
     Continuable,
     DaemonAway,
@@ -59,9 +61,11 @@ from rdzv.node.agent.facts import (
     LeaveRequested,
     LinkClosed,
     LoopChanged,
+    OverwriteRefused,
     PausesLearnt,
     PeerTried,
     RoundFact,
+    SavesSeen,
     ScriptRead,
     Signalled,
     SignFact,
@@ -94,6 +98,7 @@ from rendezvousd.common.calls import OTHER_HOST
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
 
 __all__ = [
+    "PASSED_ON",
     "Agent",
     "Config",
     "begin",
@@ -113,7 +118,7 @@ CAUSE_S = 1.0  # for the cause to settle: nodes report their failures one after 
 # the victim of another failure.
 UNSETTLED_S = 5.0
 AWAY_QUIET_S = 2.0  # a shorter absence of the daemon is not printed
-# Only with --signals-to-handle. Schedulers send them to warn the script, not to end it.
+# Schedulers send these to warn the script, not to end it.
 PASSED_ON = (signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -191,6 +196,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return vitals.alerted(agent, fact), []
         case PausesLearnt():
             return replace(agent, pauses=agent.pauses.merge(fact.pauses)), []
+        case SavesSeen() | CheckpointsSeen() | OverwriteRefused():
+            return checkpoints.apply(agent, fact, now), []
         case Surveyed():
             return replace(agent, survey=fact), []
         case TimePassed():
@@ -233,6 +240,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
     if old is not None and old.term == desired_state.term and desired_state.revision < old.revision:
         return agent, logged
     agent = signs.received(hangs.received(agent, desired_state), desired_state, now)
+    agent = checkpoints.received(agent, desired_state)
     agent, warnings = decisions.received(agent, desired_state)
     agent, lines = program.without_forks(agent, desired_state.work.late_round)
     logged += [*warnings, *lines]
@@ -404,6 +412,7 @@ def _lease_ends(agent: Agent, fact: LeaseEnds, now: float) -> Step:
     phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPING)
     worker_group = replace(worker_group.moved(phases), stop_at=now - fact.late_s, lease_expired=True)
     stop = Stop(round_uid=worker_group.round_uid, signal=int(signal.SIGTERM), grace_s=max(0.0, fact.left_s))
+    stop = replace(stop, save_s=stop.grace_s)
     agent, orders = survivors.stop(replace(agent, worker_group=worker_group), stop, now, keep=False)
     return agent, [logged, *orders]
 

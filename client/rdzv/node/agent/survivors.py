@@ -99,7 +99,8 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
         waits: list[Order] = [LogLine(Topic.NEWS, messages.waits_for_state(agent.worker_group.busy[0]))]
         return (agent, []) if held.is_overdue else (replace(agent, held_stop=replace(held, is_overdue=True)), waits)
     given_up = frozenset() if agent.config.never_replaced else stuck
-    order = replace(held.order, grace_s=max(0.0, held.kill_at - now), given_up=given_up)
+    left_s = max(0.0, held.kill_at - now)
+    order = replace(held.order, grace_s=left_s, save_s=min(held.order.save_s, left_s), given_up=given_up)
     agent, orders = _stop_others(replace(agent, held_stop=None), order, now)
     if not stuck:
         return agent, orders

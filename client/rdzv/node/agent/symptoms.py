@@ -62,10 +62,10 @@ def of_failure(
         if had_oom:
             how = f"was killed for lack of memory ({host_memory(memory_bytes)}): lower num_workers or prefetch_factor"
         return Alerted(LOADER, f"the loader process {found[1]} of {who} {how}{_place(it.preceding)}")
-    if not is_first_node and (found := _NO_CHECKPOINT.search(headline(it.text))):
+    if not is_first_node and (path := missing_checkpoint(it.text)):
         return Alerted(
             CHECKPOINT,
-            f"{who} does not find {found[1] or found[2]}. If only the node of rank 0 has the checkpoint, save it to a "
+            f"{who} does not find {path}. If only the node of rank 0 has the checkpoint, save it to a "
             "folder that all nodes share",
         )
     return None
@@ -123,6 +123,12 @@ def lacks_rdzv(text: str) -> bool:
 
 def is_import_error(text: str) -> bool:
     return bool(_IMPORT_ERROR.search(headline(text)))
+
+
+def missing_checkpoint(text: str) -> str:
+    """Return the checkpoint that the error of a worker names as missing. Empty: it names none."""
+    found = _NO_CHECKPOINT.search(headline(text))
+    return "" if found is None else found[1] or found[2]
 
 
 def missing_file(text: str) -> str:

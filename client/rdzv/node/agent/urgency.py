@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import vitals
 from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
 from rendezvousd.common.model import JobWatermark, Rescue, Rescued, RescueState, WorkerGroupPhase
 from rendezvousd.common.vitals import ReplicaSum
 
@@ -106,6 +107,7 @@ def _is_work_urgent(agent: Agent, before: Work, after: Work) -> bool:
     return (
         _is_rescue_urgent(agent, before.rescue, after.rescue)
         or _are_sums_urgent(agent, before.vitals.sums, after.vitals.sums)
+        or _are_checkpoints_urgent(agent, before.checkpoints, after.checkpoints)
         or not set(after.trainings) <= set(before.trainings)
         or _rest_of_work(before) != _rest_of_work(after)
     )
@@ -132,6 +134,12 @@ def _are_sums_urgent(agent: Agent, before: tuple[ReplicaSum, ...], after: tuple[
     return bool(vitals.retried_step(agent)) or any(checksum.value or checksum.heals for checksum in (*before, *after))
 
 
+def _are_checkpoints_urgent(agent: Agent, before: Checkpoints, after: Checkpoints) -> bool:
+    """Return whether other nodes wait for this change."""
+    lifts_guard = after.opened_round > before.opened_round and not agent.config.max_restarts
+    return after.resume_round > before.resume_round or lifts_guard
+
+
 def _rest_of_work(work: Work) -> Work:
     """Return the work without what the daemon reads only after the end of the workers, or shows to people."""
     waits_for_holders = work.rescue.state in (RescueState.ARMED, RescueState.WRITES) and not work.answers
@@ -148,4 +156,5 @@ def _rest_of_work(work: Work) -> Work:
         ended_round=0,
         vitals=replace(work.vitals, sums=()),
         recap=None,
+        checkpoints=NO_CHECKPOINTS,
     )

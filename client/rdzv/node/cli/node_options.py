@@ -60,6 +60,7 @@ class NodeOptions:
     on_event: str = ""  # for `sh -c`; empty: none
     bad_hosts_file: str = ""
     recovery: Literal["process", "inprocess"] = "process"
+    resume_args: tuple[str, ...] = ()  # no part of the command, because they change from round to round
     late_seats: bool = False  # new workers set up while the others train
     outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step

@@ -10,6 +10,7 @@ from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
 from rdzv.node.cli.values import (
     as_address,
     as_bandwidth,
+    as_checkpoint_dir,
     as_drain_notices,
     as_exit_codes,
     as_filters,
@@ -22,6 +23,7 @@ from rdzv.node.cli.values import (
     as_streams,
     as_text,
     as_timeout,
+    as_words,
     quoting,
 )
 from rendezvousd.common.values import boolean, choice, seconds, whole
@@ -333,6 +335,20 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "checkpoint-dir",
+            "PATH",
+            "the folder in which --resume-args looks for the script's newest complete checkpoint",
+            as_checkpoint_dir,
+            ours=True,
+        ),
+        Argument(
+            "resume-args",
+            "WORDS",
+            "append these to the script's arguments if --checkpoint-dir has a checkpoint, with its path for {}",
+            as_words,
+            ours=True,
+        ),
+        Argument(
             "on-step-loss",
             "warn|fail",
             "fail: end the job if a round begins at an earlier step than the job had reached (warn)",
@@ -360,7 +376,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "signals-to-handle",
             "NAME,...",
-            "signals that stop this node; USR1 and USR2 are passed to the workers (SIGTERM,SIGINT,SIGHUP,SIGQUIT)",
+            "signals that stop this node; USR1 and USR2 go to the workers that handle them, or to all if named here"
+            " (SIGTERM,SIGINT,SIGHUP,SIGQUIT)",
             as_signals,
         ),
         Argument(

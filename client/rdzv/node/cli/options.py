@@ -87,6 +87,7 @@ class Options(NodeOptions):
     compile_cache: str = ""  # absolute; empty: none
     isolate: Literal["", "pid"] = ""
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
+    checkpoint_dir: str = ""  # absolute
     on_step_loss: str = "warn"
     bad_numbers: str = "retry"  # with --rescue
     warn_after_s: float = 180.0  # 0: never
@@ -202,6 +203,12 @@ def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, An
             fields[name] = Given(environ[variable], variable).read(reader)
     if "drain_grace_s" in fields:
         fields.setdefault("drain_signals", ("SIGTERM",))
+    if "resume_args" in fields and "checkpoint_dir" not in fields:
+        raise UsageError("--resume-args needs --checkpoint-dir, the folder into which the script saves")
+    if "checkpoint_dir" in fields and "resume_args" not in fields:
+        raise UsageError("--checkpoint-dir needs --resume-args, such as --resume-args='--resume {}'")
+    if "resume_args" in fields and (_rescue(line) or fields.get("recovery") == "inprocess"):
+        raise UsageError("--rescue and --recovery=inprocess resume by themselves: give them without --resume-args")
     return fields
 
 

@@ -91,7 +91,12 @@ _ROWS = (
     Key("timeout", "join_s", _seconds),
     Key("last_call_timeout", "last_call_s", _seconds, "wait for more nodes before the first round (3)", "last_call_ms"),
     Key("last_call_max", "last_call_max_s", _seconds, sent_as="last_call_max_ms"),
-    Key("grow", "grow", choice(*get_args(Grow)), "when to admit waiting nodes: quiet, polite, now or never"),
+    Key(
+        "grow",
+        "grow",
+        choice(*get_args(Grow)),
+        "when to admit waiting nodes: quiet, polite, now or never",
+    ),
     Key("growth_delay", "growth_delay_s", _seconds, "the delay for grow=quiet (5)", "growth_delay_ms"),
     Key("growth_delay_max", "growth_delay_max_s", _seconds, sent_as="growth_delay_max_ms"),
     Key("heartbeat", "heartbeat_s", _seconds, "time between two reports of a node (1)", "heartbeat_ms"),

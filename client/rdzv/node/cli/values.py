@@ -6,6 +6,7 @@ import contextlib
 import ipaddress
 import os
 import re
+import shlex
 import shutil
 import signal
 from collections.abc import Callable
@@ -80,6 +81,23 @@ def as_folder(text: str) -> str:
     if "://" in text:
         raise ValueError("expected a folder, not a URL")
     return os.path.abspath(as_text(text))
+
+
+def as_checkpoint_dir(text: str) -> str:
+    if "://" in text:
+        raise ValueError("expected a path on a mounted file system")
+    return os.path.abspath(os.path.expanduser(as_text(text)))
+
+
+def as_words(text: str) -> tuple[str, ...]:
+    """Split the text as a shell does."""
+    try:
+        words = tuple(shlex.split(text))
+    except ValueError as error:
+        raise ValueError(f"expected words as in a shell ({str(error).lower()})") from None
+    if not words:
+        raise ValueError("expected at least one word, such as '--resume {}'")
+    return words
 
 
 def as_name(text: str) -> str:

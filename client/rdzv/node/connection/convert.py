@@ -32,6 +32,7 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS
 from rendezvousd.common.explanations import about
 from rendezvousd.common.hosts import BadHost, Hosts, LostHost
 from rendezvousd.common.model import (
@@ -63,13 +64,16 @@ from rendezvousd.v1.values import (
     PHASE_NUMBERS,
     WAITS,
     alerts_pb,
+    checkpoints_pb,
     decisions_pb,
     description_pb,
     evidence_pb,
     paths_pb,
     pauses_pb,
+    read_checkpoints,
     read_decisions,
     read_pauses,
+    unsaved_pb,
     vitals_pb,
 )
 
@@ -174,6 +178,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--hang-timeout": options.hang_limits.exist,
         "--health-command": bool(options.health_command),
         "--late-seats": options.late_seats,
+        "--resume-args": bool(options.resume_args) and options.max_nodes > 1,
         "--node-multiple": options.node_multiple > 1,
         "--on-event": bool(options.on_event),
         "--bad-hosts-file": bool(options.bad_hosts_file),
@@ -310,6 +315,8 @@ def _work_pb(work: Work) -> pb.Work:
         recap=None if work.recap is None else _recap_pb(work.recap),
         memo=work.memo,
         pauses=None if work.pauses == NO_PAUSES else pauses_pb(work.pauses),
+        checkpoints=None if work.checkpoints == NO_CHECKPOINTS else checkpoints_pb(work.checkpoints),
+        unsaved=unsaved_pb(work.unsaved),
         begun_round=work.begun_round,
         duties=work.duties,
         snapshot_nodes=work.snapshot_nodes,
@@ -359,6 +366,8 @@ def _job_work(work: pb.JobWork) -> JobWork:
         can_rescue=work.can_rescue,
         lacks_nodes=work.lacks_nodes,
         pauses=read_pauses(work.pauses),
+        checkpoints=read_checkpoints(work.checkpoints),
+        awaits_save=one_line(work.awaits_save),
         verdict=_verdict(work.verdict),
         hosts=_hosts(work.hosts),
         decisions=read_decisions(work.decisions),

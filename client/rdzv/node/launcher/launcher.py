@@ -28,7 +28,7 @@ from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.job_notes import Note, NoteFile, job_token
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import bad_host, facts, messages, model, orders
+from rdzv.node.agent import bad_host, checkpoints, facts, messages, model, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.agent.vitals import lost_steps
 from rdzv.node.cli.chaos import run_chaos
@@ -88,6 +88,7 @@ from rendezvousd.common.vitals import JOB_SIZE
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
     from rdzv.node.launcher.watch.logs import LogReplies
+    from rdzv.node.launcher.watch.saves import Saves
     from rdzv.node.launcher.workers import Workers
 
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
@@ -109,6 +110,7 @@ class Launcher(NodeDriver):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
     _watcher: WorkerWatcher
+    _saves: Saves
     _evidence: EvidenceCollector
     _session: Session
     _logs: LogReplies
@@ -195,7 +197,7 @@ class Launcher(NodeDriver):
                 await self._end_survivors()
                 notes = await self._end_rescues()
                 if self._exit.result().code:  # otherwise the last line has it
-                    notes += lost_steps(self._agent)
+                    notes += [*lost_steps(self._agent), *self._saves.last_lines()]
                 self._console.end_wait()
                 if self._cache is not None:
                     await self._cache.end(has_succeeded=self._exit.result().is_outcome and not self._exit.result().code)
@@ -276,18 +278,18 @@ class Launcher(NodeDriver):
         from rdzv.node.launcher.watch.profiles import ProfileReplies
         from rdzv.node.launcher.workers import Workers
 
-        survivors = Survivors(self._survivor_fact)
         rescues = make_rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform)
         self._workers = Workers(
             options,
             self._environ,
             self._console.writer,
             self._warn,
-            survivors,
+            Survivors(self._survivor_fact),
             rescues,
             self._survey.variables,
             self._before_round,
         )
+        self._saves = self._watch_saves(self._workers)
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
@@ -300,7 +302,7 @@ class Launcher(NodeDriver):
             self._endpoints,
             identity(options, self._node_uid),
             began_at=self._began_at,
-            progress=self._workers.progress,
+            progress=partial(self._saves.with_unsaved, self._workers.progress),
             tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages, rescues),
             on_logs_wanted=logs.reply,
@@ -338,11 +340,25 @@ class Launcher(NodeDriver):
         for fact in early:
             self._apply(fact)
 
-    async def _before_round(self) -> None:
+    def _watch_saves(self, workers: Workers) -> Saves:
+        from rdzv.node.launcher.watch.saves import Saves
+
+        def pids() -> dict[int, int]:
+            return self._watcher.pids()
+
+        return Saves(self._options, workers.pages, pids, lambda: self._agent, self._apply, self._inform)
+
+    async def _before_round(self, seat: model.Assignment) -> tuple[str, ...]:
+        """Take the compile cache, read the script, and return the words of --resume-args for these workers."""
+        from rdzv.node.launcher.resume_args import ResumeArgs
+
+        resume = ResumeArgs(self._options, lambda: self._agent, self._apply, self._inform, self._warn)
+        words = await resume.for_round(seat)
         if self._cache is not None:
             await self._cache.before_round(self._agent)
         self._script.read(older_than_s=FRESH_S)
         await self._script.wait()
+        return words
 
     def _is_ready(self) -> bool:
         return self._early is not None or bad_host.is_ready(self._agent)
@@ -381,6 +397,7 @@ class Launcher(NodeDriver):
         if options.has_peers and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
+        self._tasks.create_task(self._saves.run())
         if not options.service:
             self._tasks.create_task(watch_leaks(lambda: self._agent, workers.pages, self._watcher.pids, self._apply))
         if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
@@ -489,6 +506,7 @@ class Launcher(NodeDriver):
 
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor, self._workers)
+        self._saves.follow()
         self._watcher.follow()
         self._notifier.follow(self._agent)
         self._checks.follow()
@@ -518,7 +536,7 @@ class Launcher(NodeDriver):
         self._ignored = frozenset(n for n in SIGNALS if signal.getsignal(n) is signal.SIG_IGN)
         named = {signal.Signals[name] for name in self._options.signals_to_handle}
         drains = {signal.Signals[name] for name in self._options.drain_signals}
-        for number in {*SIGNALS, *named, *drains}:
+        for number in {*SIGNALS, *agents.PASSED_ON, *named, *drains}:
             if number in drains or number != signal.SIGHUP or number not in self._ignored:  # as under nohup
                 self._loop.add_signal_handler(number, self._signalled, number)
 
@@ -620,6 +638,7 @@ class Launcher(NodeDriver):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
         is_failure = (ended.exit_code or ended.signal) and worker_group.stop_at is None
         if is_failure:
+            ended = await self._saves.explain(ended)
             if (alert := self._workers.symptom(ended, worker_group.assignment, pids)) is not None:
                 self._apply(alert)
             self._checks.worker_failed(ended)
@@ -685,8 +704,15 @@ class Launcher(NodeDriver):
 
     async def _pass_on(self, order: orders.SignalWorkers) -> None:
         await asyncio.sleep(order.after_s)
-        self._supervisor.signal(order.signal)
-        self._inform(f"{messages.got(order.signal)}: passed on to {self._supervisor.alive()} workers")
+        number, pids = order.signal, self._watcher.own_pids()
+        if number in agents.PASSED_ON and signal.Signals(number).name not in self._options.signals_to_handle:
+            pids = {local_rank: pid for local_rank, pid in pids.items() if proc_tree.catches(pid, number)}
+            if not pids:
+                self._warn(f"{messages.got(number)}, which no worker handles; the job goes on (see --drain-signals)")
+                return
+        for local_rank in pids:
+            self._supervisor.signal(number, local_rank)
+        self._inform(f"{messages.got(number)}: passed on to {len(pids)} workers")
 
     async def _agree_on_stop(self, order: draining.StopOrder) -> None:
         group = self._agent.worker_group
@@ -740,6 +766,7 @@ class Launcher(NodeDriver):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
                 self._watcher.prepare_round()
+                self._saves.begin_round(is_guarded=self._workers.is_guarded)
                 self._workers.continue_round(seat.round_uid)
                 await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._workers.torch_events.started(seat)
@@ -778,6 +805,7 @@ class Launcher(NodeDriver):
         desired_state = self._agent.desired_state
         if (group := self._agent.worker_group) is not None:
             workers.expect(group.verdict)
+        workers.is_guarded = checkpoints.is_guarded(self._agent, order.assignment)
         try:
             commands = await workers.commands(
                 order,
@@ -813,10 +841,14 @@ class Launcher(NodeDriver):
                 self._workers.survivors.give_up(order.given_up)
                 for local_rank in sorted(order.given_up):
                     self._supervisor.signal(signal.SIGKILL, local_rank)
-            if left := await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s):
+            spared = order.survivors | order.given_up
+            waited_s = await self._saves.finish(order.save_s, spared, lambda: self._is_urgent)
+            grace_s = max(0.0, min(order.grace_s, order.save_s - waited_s)) if waited_s else order.grace_s
+            if left := await self._stop_processes(order, 0.0 if self._is_urgent else grace_s):
                 self._health.await_reaping(left, order.survivors)
             if self._reading:
                 await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
+            await self._saves.end_round()
             gone, worker_group = self._watcher.end_round(order.round_uid), self._agent.worker_group
             for local_rank, stream in (await self._workers.gone(order.survivors)).items():
                 self._console.fold(

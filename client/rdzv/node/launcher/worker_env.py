@@ -123,6 +123,22 @@ COUNT_HOOKS = (
     "traced=rdzv.page.counting:note_traced_update",
     "made=rdzv.page.counting:note_optimizer",
 )
+_OBSERVER = "rdzv.api.checkpoints.observer"
+_SHARDED = "torch.distributed.checkpoint"
+SAVE_HOOKS = (
+    f"torch.serialization:_open_zipfile_writer={_OBSERVER}:open_archive",
+    f"torch.serialization:_open_file_like={_OBSERVER}:open_file",
+    f"safetensors.torch:serialize_file={_OBSERVER}:save_tensors",
+    f"safetensors.torch:load_file={_OBSERVER}:load_tensors",
+    f"{_SHARDED}.state_dict_saver:_save_state_dict={_OBSERVER}:save_shards",
+    f"{_SHARDED}.state_dict_loader:_load_state_dict={_OBSERVER}:load_shards",
+    f"{_SHARDED}._async_process_executor:_ProcessBasedAsyncCheckpointExecutor.execute_save={_OBSERVER}:save_in_process",
+)
+GUARD_HOOKS = (
+    "early=rdzv.api.checkpoints.guard:watch",
+    f"safetensors:safe_open={_OBSERVER}:load_tensors",
+    f"safetensors.torch:safe_open={_OBSERVER}:load_tensors",
+)
 END_HOOKS = ("own_end=rdzv.page.counting:note_end",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 
@@ -152,6 +168,8 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
         hooks += DRAIN_HOOKS
     if options.counts_steps and can_hook and not can_rescue(options, environ):  # that has its own hook for updates
         hooks += COUNT_HOOKS
+    if (options.counts_steps or options.reports_steps or options.step_pattern or options.rescue) and can_hook:
+        hooks += SAVE_HOOKS
     if (options.counts_steps or options.hang_limits.exist) and can_hook:
         hooks += END_HOOKS
     if can_seat_late(options, environ):

@@ -27,6 +27,8 @@ from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.node.launcher.watch.printed_steps import PrintedSteps
 from rdzv.node.launcher.worker_env import (
+    GUARD_HOOKS,
+    SAVE_HOOKS,
     can_rescue,
     crash_hooks,
     script_missing,
@@ -83,11 +85,11 @@ class Workers:
         survivors: Survivors,
         rescues: Rescues,
         interfaces: Callable[[str], Awaitable[dict[str, str]]],
-        before_round: Callable[[], Awaitable[None]] | None = None,
+        before_round: Callable[[model.Assignment], Awaitable[tuple[str, ...]]] | None = None,
     ) -> None:
         """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2. `interfaces`: returns
         the variables that name the workers' interfaces, for the address of this host. `before_round`: is awaited
-        before workers start, until `withdraw`."""
+        before workers start, until `withdraw`, and returns further arguments for their script."""
         self._options = options
         self._environ = environ
         self._warn = warn
@@ -115,6 +117,8 @@ class Workers:
         self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
         self._interfaces = interfaces
         self._before_round = before_round
+        self._further_args: tuple[str, ...] = ()  # of this round
+        self.is_guarded = False  # the next workers get rdzv.api.checkpoints.guard
         self._interface_variables: dict[str, str] = {}  # of this round
 
     @property
@@ -142,6 +146,8 @@ class Workers:
         stdio = self.stdio.open(seat, files)
         self._continued = {}
         hooks = self.hooks()
+        if self.is_guarded and SAVE_HOOKS[0] in hooks:
+            hooks += GUARD_HOOKS
         # A worker that is started by exec gets these only beside other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate
@@ -170,7 +176,7 @@ class Workers:
             if can_rescue(options, self._environ):
                 pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
             stdout, stderr = stdio[local_rank]
-            argv = worker_argv(options, self._environ, local_rank, seat)
+            argv = (*worker_argv(options, self._environ, local_rank, seat), *self._further_args)
             commands.append(
                 WorkerCommand(
                     local_rank=local_rank,
@@ -225,7 +231,7 @@ class Workers:
         self._interface_variables = await self._interfaces(address) if seat.has_peers else {}
         await self.rescues.prepare_round()
         if self._before_round is not None:
-            await self._before_round()
+            self._further_args = await self._before_round(seat)
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {

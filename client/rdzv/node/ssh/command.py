@@ -426,7 +426,7 @@ class SshJob:
     def _handle_signals(self) -> None:
         drains = {signal.Signals[name] for name in self._options.drain_signals}
         named = {signal.Signals[name] for name in self._options.signals_to_handle}
-        for number in {*STOPS, *named, *drains}:
+        for number in {*STOPS, signal.SIGUSR1, signal.SIGUSR2, *named, *drains}:
             if number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:  # as under nohup
                 continue
             is_for_workers = number in (signal.SIGUSR1, signal.SIGUSR2) and number not in drains

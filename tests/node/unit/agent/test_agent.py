@@ -245,7 +245,7 @@ def test_a_failure_is_reported_before_the_other_workers_stop_and_until_the_next_
         worker_group.failures[0].rank,
         worker_group.failures[0].exit_code,
     ) == (WorkerGroupPhase.FAILED, 1, 1, 3)
-    assert stop == Stop(round_uid="r1", signal=15, grace_s=30, next_round=True)
+    assert stop == Stop(round_uid="r1", signal=15, grace_s=30, next_round=True, save_s=30)
     node.ended(0, signal=15)
     assert len(node.worker_group.failures) == 1, "it was stopped on request"
     sent = only(node.gone(), SendReport)

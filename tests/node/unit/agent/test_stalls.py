@@ -154,12 +154,23 @@ def test_no_alert_advises_an_option_that_is_set(reading, option):
     [
         (1, 0, "from step 30 to step 0 of the optimizer, which begins again"),
         (1, 20, "30 to step 20"),
+        (1, 25, ""),
         (1, 29, ""),
         (2, 0, ""),
     ],
 )
 def test_lost_steps_are_named_if_the_optimizers_match(digest, began, words):
     before = lost_steps.OptimizerCount(digest=1, began=0, reached=30)
-    text = lost_steps.alert(2, before, lost_steps.OptimizerCount(digest=digest, began=began, reached=began + 3))
+    after = lost_steps.OptimizerCount(digest=digest, began=began, reached=began + 3)
+    text = lost_steps.alert(2, [before], [after], saved_step=25)
     assert words in text
     assert (bool(text), "--rescue" in text) == (bool(words), "again" in words)
+
+
+def test_a_resume_of_one_optimizer_loses_no_steps():
+    before = [lost_steps.OptimizerCount(digest=digest, began=0, reached=31) for digest in (1, 2)]
+    after = [
+        lost_steps.OptimizerCount(digest=1, began=0, reached=3),
+        lost_steps.OptimizerCount(digest=2, began=31, reached=34),
+    ]
+    assert lost_steps.alert(2, before, after) == ""

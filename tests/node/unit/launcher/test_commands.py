@@ -43,6 +43,8 @@ NEEDS = {
     "host_daemon": SEVERAL_NODES,
     "rdzv_endpoint": ["--rdzv-id=job"],
     "rehearse_after": ["--rehearse"],
+    "checkpoint_dir": ["--resume-args=--resume"],
+    "resume_args": ["--checkpoint-dir=out"],
     "late_seats": ["--recovery=inprocess"],
 }
 

@@ -187,16 +187,27 @@ def test_the_own_count_of_an_optimizer_is_read_after_a_checkpoint_is_loaded(page
     optimizer.step(1)  # as torch.distributed.checkpoint does
     optimizer.load(20)
     optimizer.step(10)
-    assert (pages.optimizer_count().began, pages.optimizer_count().reached) == (20, 30)
+    assert [(count.began, count.reached) for count in pages.optimizer_counts()] == [(20, 30)]
+    assert (pages.progress().own_step, pages.tally().first_step, pages.tally().last_step) == (30, 21, 30)
     Adam().step(20)
-    assert pages.optimizer_count() is None, "the script has gone on to another training"
+    assert [count.reached for count in pages.optimizer_counts()] == [20], "the script has gone on to another training"
+
+
+def test_all_optimizers_of_a_step_are_followed(pages):
+    critic, generator = Adam(), Adam()
+    generator.load(31)
+    for _ in range(5):
+        critic.step(1)
+        generator.step(1)
+    assert [count.began for count in pages.optimizer_counts()] == [0, 31]
+    assert (pages.progress().counted_steps, pages.progress().own_step) == (5, 36)
 
 
 def test_the_own_count_is_never_read_in_a_captured_graph(pages, monkeypatch):
     cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=lambda: True)
     monkeypatch.setitem(sys.modules, "torch.cuda", cuda)
     Adam().step(5)
-    assert (pages.progress().counted_steps, pages.optimizer_count()) == (5, None)
+    assert (pages.progress().counted_steps, pages.optimizer_counts()) == (5, ())
 
 
 def test_the_calls_of_zero_for_one_update_are_one_step(pages, monkeypatch):
@@ -211,4 +222,4 @@ def test_the_calls_of_zero_for_one_update_are_one_step(pages, monkeypatch):
     engine, optimizer = Engine(), Adam()
     for _ in range(10):
         engine._take_model_step(optimizer)
-    assert (pages.progress().counted_steps, pages.optimizer_count().reached) == (10, 50)
+    assert (pages.progress().counted_steps, pages.progress().own_step) == (10, 50)

@@ -88,6 +88,7 @@ def test_load_and_the_traffic_of_loggers_and_of_our_signal_are_no_work(worker, k
             watch = look()
         return not watch.work and watch.saves == (kind == "saves")
 
+    worker.page.words[Word.SAVING] = kind == "saves"  # test_saves.py shows who writes it
     with worker.pausing(kind):
         until(still_watch, "nothing moves")  # the worker may still be on its way to the pause
 

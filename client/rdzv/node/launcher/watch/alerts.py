@@ -1,4 +1,4 @@
-"""Report what the user must know of this node's workers: a long quiet time, their speeds, and lost steps."""
+"""Report what the user must know of this node's workers: a long quiet time, their speeds, lost steps and NaN."""
 
 from __future__ import annotations
 
@@ -17,9 +17,13 @@ from rdzv.node.launcher.watch import service_state
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.sampler import Sampler
 from rdzv.node.launcher.watch.speeds import SpeedWindows
-from rendezvousd.common.vitals import LOST_STEPS, NO_FIRST_STEP, SERVICE_STATE, STALL, WAIT
+from rdzv.page.layout import Word
+from rendezvousd.common.checkpoints import Checkpoint
+from rendezvousd.common.vitals import LOST_STEPS, NO_FIRST_STEP, SERVICE_STATE, STALL, WAIT, WEIGHTS
 
 FIRST_NODE_S = 3 * POLL_S  # the other nodes wait this long for its line about lost steps
+# It names no rank and no step, so that the alerts of all nodes are one.
+NAN_WEIGHTS = "the weights have become NaN; the job trains on, and its next checkpoints will have them"
 
 
 class TrainingAlerts:
@@ -34,7 +38,8 @@ class TrainingAlerts:
         self._watch = AlertWatch(after_s=options.warn_after_s, limits=options.hang_limits, services=services)
         self._speeds = SpeedWindows(sampler.pids)
         self._round_uid = ""
-        self._count_before: OptimizerCount | None = None  # of the last round that has had one
+        self._counts_before: tuple[OptimizerCount, ...] = ()  # of the last round that has had some
+        self._newest: Checkpoint | None = None  # before this round
         self._lost_at: float | None = None  # when this round was first seen to have lost steps
 
     def poll(self, agent: Agent, group: WorkerGroup, now: float) -> None:
@@ -54,7 +59,8 @@ class TrainingAlerts:
         first_rank = group.assignment.first_rank
         if not group.ended and (speeds := self._speeds.poll(self._pages.of_workers, first_rank, now)):
             self._apply(facts.Measured(group.round_uid, speeds))
-        if text := self._lost_steps(group):
+        self._report_nan()
+        if text := self._lost_steps(agent, group):
             self._lost_at = self._lost_at or now
             if first_rank == 0 or now >= self._lost_at + FIRST_NODE_S:
                 self._apply(facts.Alerted(LOST_STEPS, text))
@@ -70,19 +76,28 @@ class TrainingAlerts:
         self._sampler.begin_round(has_peers=has_peers)
         self._speeds.begin_round(now)
 
-    def end_round(self, group: WorkerGroup) -> None:
+    def end_round(self, agent: Agent, group: WorkerGroup) -> None:
         """Note how far the workers have come. A round may have been shorter than the time between two polls."""
-        if text := self._lost_steps(group):
+        self._report_nan()
+        if text := self._lost_steps(agent, group):
             self._apply(facts.Alerted(LOST_STEPS, text))
-        if (count := self._pages.optimizer_count()) is not None or self._pages.has_trained():
-            self._count_before = count
+        if (counts := self._pages.optimizer_counts()) or self._pages.has_trained():
+            self._counts_before = counts
 
-    def _lost_steps(self, group: WorkerGroup) -> str:
+    def _report_nan(self) -> None:
+        if self._pages.any_has(Word.HAS_NAN):
+            self._apply(facts.Alerted(WEIGHTS, NAN_WEIGHTS))
+
+    def _lost_steps(self, agent: Agent, group: WorkerGroup) -> str:
         """Steps that are reported, also by --rescue, have their own line (Going back)."""
-        if self._count_before is None or self._options.rescue or group.after_step is not None:
+        if self._options.rescue or group.after_step is not None:
             return ""
-        count = self._pages.optimizer_count()
-        return "" if count is None else lost_steps.alert(group.assignment.round, self._count_before, count)
+        number = group.assignment.round
+        self._newest = next((saved for saved in agent.checkpoints.saved if saved.round < number), self._newest)
+        if agent.checkpoints.opened_round == number:
+            return ""
+        saved_step = None if self._newest is None else self._newest.step
+        return lost_steps.alert(number, self._counts_before, self._pages.optimizer_counts(), saved_step)
 
 
 class ServiceAlerts:
@@ -111,5 +126,5 @@ class ServiceAlerts:
         describe = partial(service_state.describe, name, list(self._pids().values()), self._last_lines())
         self._apply(facts.Alerted(SERVICE_STATE, await run_blocking(describe, within_s=None)))
 
-    def end_round(self, _group: WorkerGroup) -> None:
+    def end_round(self, _agent: Agent, _group: WorkerGroup) -> None:
         """A service makes no steps that it could lose."""

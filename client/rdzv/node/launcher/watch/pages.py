@@ -24,7 +24,10 @@ from rdzv.page.layout import (
     FACTS,
     FACTS_BYTES,
     FIRST_STEPS,
+    GUARDED,
+    NEWS,
     NO_STEP,
+    OPTIMIZERS_MAX,
     PACED,
     PHASE_NAME,
     PHASE_NAME_BYTES,
@@ -34,9 +37,11 @@ from rdzv.page.layout import (
     STEPS,
     VERSION,
     BadNumbers,
+    OptimizerWord,
     Sigterm,
     Stage,
     Word,
+    optimizer_words,
 )
 from rendezvousd.common.model import Progress, Tally
 from rendezvousd.common.vitals import RankSpeed
@@ -61,7 +66,6 @@ _OF_ROUND = (
     Word.PHASE_GATE,
     Word.COUNT,
     Word.PRINTED_STEP,
-    Word.OPTIMIZER,
     *range(Word.TALLY_AT, Word.LAST_STEP + 1),
 )
 SAMPLED_NS = 4_000_000_000  # the shares of a shorter time are noise
@@ -102,6 +106,8 @@ class WorkerPage:
         for word in _OF_ROUND:
             self.words[word] = self._counted[word] = 0
         self.words[Word.STEP] = NO_STEP
+        for word in range(Word.HAS_WRITTEN, Word.OPTIMIZERS + OPTIMIZERS_MAX * len(OptimizerWord)):
+            self.words[word] = 0
 
     @property
     def reports(self) -> bool:
@@ -154,14 +160,37 @@ class WorkerPage:
         return bool(self.words[Word.HAS_OPTIMIZER])
 
     @property
-    def optimizer_count(self) -> OptimizerCount | None:
-        """Return the own count of its first optimizer. None: it is unknown, or the training goes on without it."""
-        words = self._counted
-        count = words[Word.COUNT]
-        if not words[Word.OPTIMIZER] or count - words[Word.OPTIMIZER_SEEN] > OPTIMIZER_LAG:
-            return None
-        began = words[Word.OPTIMIZER_BEGAN]
-        return OptimizerCount(digest=words[Word.OPTIMIZER], began=began, reached=began + words[Word.OPTIMIZER_UPDATES])
+    def optimizer_counts(self) -> tuple[OptimizerCount, ...]:
+        """Return the own counts that are known, of the optimizers with which the training goes on."""
+        counts = []
+        for words in self._optimizers:
+            if words[OptimizerWord.DIGEST] and self._counted[Word.COUNT] - words[OptimizerWord.SEEN] <= OPTIMIZER_LAG:
+                began = max(0, words[OptimizerWord.BEGAN] - 1)
+                reached = began + words[OptimizerWord.UPDATES]
+                counts.append(OptimizerCount(digest=words[OptimizerWord.DIGEST], began=began, reached=reached))
+        return tuple(counts)
+
+    @property
+    def _optimizers(self) -> list[memoryview[int]]:
+        return [optimizer_words(self.words, index) for index in range(OPTIMIZERS_MAX)]
+
+    @property
+    def own_step(self) -> int | None:
+        """Return the step of the training by the own counts of its optimizers. None: they keep none."""
+        return max((count.reached for count in self.optimizer_counts), default=None) if self.is_counted else None
+
+    @property
+    def updates(self) -> int:
+        """Return the steps of its optimizers in this round, if they are counted by default."""
+        return self._counted[Word.COUNT]
+
+    def _numbered_steps(self) -> tuple[int, int]:
+        """Return the first and the last step of its tally. NO_STEP: they have no numbers."""
+        words = self._timed
+        began = max(optimizer[OptimizerWord.BEGAN] for optimizer in self._optimizers) - 1
+        if not self.is_counted or began < 0:
+            return words[Word.FIRST_STEP], words[Word.LAST_STEP]
+        return began + 1, self.own_step or began + self.count
 
     @property
     def first_step_at(self) -> int:
@@ -216,7 +245,8 @@ class WorkerPage:
         open_sum, end = words[Word.MARK_SUM], words[Word.MARK_AT]
         if open_sum in sums and now > end:
             sums[open_sum], end = sums[open_sum] + now - end, now
-        first, last = words[Word.FIRST_STEP], words[Word.LAST_STEP]
+        first, last = self._numbered_steps()
+        is_own = last != words[Word.LAST_STEP]
         return Tally(
             round_uid=round_uid,
             age_s=max(0, now - began_at) / 1e9,
@@ -230,7 +260,7 @@ class WorkerPage:
             least_compiled_s=max(0, words[Word.COMPILED]) / 1e9,
             shares_snapshots=bool(words[Word.SHARES_SNAPSHOTS]),
             intervals=max(0, words[Word.INTERVALS]),
-            advanced=max(0, words[Word.ADVANCED]),
+            advanced=max(0, words[Word.INTERVALS if is_own else Word.ADVANCED]),
             first_step=max(0, first) if last > NO_STEP else None,
             last_step=last if last > NO_STEP else None,
             done=bool(words[Word.DONE]),
@@ -339,7 +369,7 @@ class Pages:
         self._last_tally = self._last_tally or (self.tally(), time.monotonic())
         self._counts_from_0 = self._counts_from_0 or any(page.has_had_step_0 for page in self._pages)
         dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
-        for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET)):
+        for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET, NEWS, GUARDED)):
             with suppress(OSError):
                 os.unlink(path)
         if not keep:
@@ -427,13 +457,13 @@ class Pages:
         states = [page.words[Word.STATE] - 1 for page in self._pages if page.words[Word.STATE] > 0]
         return min(states, default=self.step())
 
-    def optimizer_count(self) -> OptimizerCount | None:
-        """Return that of the first worker. None: it has none."""
-        return self._pages[0].optimizer_count if self._pages else None
+    def optimizer_counts(self) -> tuple[OptimizerCount, ...]:
+        """Return those of the first worker."""
+        return self._pages[0].optimizer_counts if self._pages else ()
 
     def counted(self) -> tuple[int, bool]:
         """Return the last step of the slowest worker, and whether that number begins at 0 in each round."""
-        own = [count.reached for page in self._pages if (count := page.optimizer_count) is not None]
+        own = [step for page in self._pages if (step := page.own_step) is not None]
         if own:
             return max(0, min(own)), False
         return min((page.count for page in self._pages if page.count), default=0), True
@@ -491,7 +521,8 @@ class Pages:
         if self._last_tally is not None:
             last, at = self._last_tally
             return None if last is None else replace(last, age_s=last.age_s + time.monotonic() - at)
-        found = [it for page in self._pages if (it := page.tally(self.round_uid)) is not None]
+        pages = [page for page in self._pages if not page.is_counted and page.words[Word.LAST_STEP] > 0] or self._pages
+        found = [it for page in pages if (it := page.tally(self.round_uid)) is not None]
         found = [it for it in found if it.last_step is not None] or found  # a count would hide the numbers
         return functools.reduce(Tally.merge, found) if found else None
 
@@ -514,6 +545,8 @@ class Pages:
             workers=len(ranks),
             step=step,
             counted_steps=min((page.count for page in ranks.values() if page.count), default=0) if step is None else 0,
+            own_step=min(filter(None, (page.own_step for page in ranks.values())), default=None),
+            saves_at_stop=all(page.words[Word.CALL] for page in self._pages),
             idle_s=max((page.idle_s for page in active), default=0.0),
             step_s=statistics.median(times.values()) if times else 0.0,
             slowest=slowest,

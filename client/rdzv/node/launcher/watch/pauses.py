@@ -37,6 +37,6 @@ class PauseProbe:
             new_places=words[Word.NEW_PLACES],
             moves=words[Word.MOVES],
             place=words[Word.PLACE] & 0xFFFF_FFFF,
-            saves=bool(words[Word.SAVES]),
+            saves=bool(words[Word.SAVING] or words[Word.COMPILES]),
             group_timeout_s=words[Word.GROUP_TIMEOUT],
         )

@@ -236,8 +236,12 @@ class WorkerWatcher:
                 pids[rank] = page.words[Word.PID]
         return self._seen_from_here(pids)
 
+    def own_pids(self) -> dict[int, int]:
+        """Return the same, but of the processes that this launcher has started."""
+        return self._seen_from_here(self._supervisor.pids())
+
     def pids_by_rank(self) -> dict[int, int]:
-        """Return the same by global rank."""
+        """Return the result of `pids` by global rank."""
         group = self._agent().worker_group
         return {} if group is None else {group.assignment.first_rank + rank: pid for rank, pid in self.pids().items()}
 
@@ -270,7 +274,7 @@ class WorkerWatcher:
         is_ours = self._pages.round_uid == round_uid
         if is_ours and (group := self._agent().worker_group) is not None and self._ended != round_uid:
             self._ended = round_uid
-            self._alerts.end_round(group)
+            self._alerts.end_round(self._agent(), group)
         reached, is_done = self._pages.reached() if is_ours else None, is_ours and self._pages.is_done()
         return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached, is_done=is_done)
 

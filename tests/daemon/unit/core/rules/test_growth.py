@@ -222,6 +222,18 @@ def test_growth_back_off_is_reset_by_ten_minutes_without_a_break() -> None:
     assert come_and_go(sim, "z", after_s=20) == 5
 
 
+def test_replacement_of_a_lost_node_has_no_back_off() -> None:
+    sim = JobSim("1:2")
+    sim.run("a")
+    waits = []
+    for name in "bcd":
+        waits.append(let_in(sim, name))
+        sim.wait(60)
+        sim.kill(next(node for node in sim.connected() if node.name == name))
+        sim.exchange()
+    assert waits == [5, 5, 5]
+
+
 def short_rounds(sim: JobSim, node: FakeNode, count: int) -> None:
     for _ in range(count):
         sim.wait(5)

@@ -1,0 +1,127 @@
+"""A worker's saves, through its pipe, to what the launcher knows and waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import io
+import itertools
+import os
+import threading
+from functools import partial
+
+import pytest
+import torch
+
+from rdzv.api.checkpoints import observer
+from rdzv.node.cli.options import UsageError, parse
+from rdzv.node.launcher.watch import saves as launcher_saves
+from rdzv.node.launcher.watch.pages import Pages
+from rdzv.node.launcher.watch.saves import Saves
+from rdzv.page.layout import PATH, Word
+from tests.node.unit.agent.agent_node import AgentSim
+
+RESUMES = ["--checkpoint-dir=out", "--resume-args=--resume 'a {}'"]
+
+
+@pytest.fixture
+def pages(monkeypatch):
+    """This process is the only worker."""
+    made = Pages()
+    monkeypatch.setenv(PATH, made.open("r1", 1)[0])
+    monkeypatch.setattr(observer, "_pages", [])
+    stock = torch.serialization._open_zipfile_writer
+    monkeypatch.setattr(torch.serialization, "_open_zipfile_writer", partial(observer.open_archive, stock))
+    yield made
+    made.close()
+
+
+@contextlib.contextmanager
+def watching(pages):
+    node = AgentSim(slots=1).running()
+    saves = Saves(parse(["-m", "train"], {}), pages, lambda: {0: os.getpid()}, lambda: node.agent, node.receive, print)
+    saves.begin_round(is_guarded=False)
+    with contextlib.closing(saves):
+        yield saves, node
+
+
+def test_the_agent_and_the_limit_for_hangs_know_of_a_save(pages, tmp_path):
+    async def main():
+        with watching(pages) as (saves, node):
+            seen = []
+
+            class Look:
+                def __reduce__(self):
+                    saves.poll()
+                    seen.append((node.agent.is_saving, pages.any_has(Word.SAVING)))
+                    return int, ()
+
+            torch.save(Look(), io.BytesIO())
+            assert await saves.finish(30, (), bool) == 0, "a stop without a save does not wait"
+            pages.of_workers[0].words[Word.SAVE_GATE] = 0
+            torch.save(Look(), tmp_path / "predictions.pt")
+            assert seen == [(False, False), (True, True)]
+
+    asyncio.run(main())
+
+
+def test_a_stop_comes_between_two_of_endless_side_files(pages, tmp_path, monkeypatch):
+    monkeypatch.setattr(launcher_saves, "SIDE_FILES_S", 0.0)
+    is_over = threading.Event()
+
+    def predict():
+        for number in itertools.takewhile(lambda _: not is_over.wait(0.005), itertools.count()):
+            torch.save(torch.ones(1), tmp_path / f"predictions{number}.pt")
+
+    async def main():
+        with watching(pages) as (saves, node):
+            (thread := threading.Thread(target=predict)).start()
+            while not node.agent.is_saving:
+                await asyncio.sleep(0.01)
+                saves.poll()
+            assert 0 < await saves.finish(60, (), bool) < 60
+            assert all(torch.load(path) == 1 for path in tmp_path.iterdir())
+            is_over.set()
+            pages.of_workers[0].words[Word.SAVE_GATE] = 0
+            thread.join()
+
+    asyncio.run(main())
+
+
+def test_a_used_up_quota_is_named(pages, tmp_path):
+    class Limited(io.FileIO):
+        def write(self, _data):
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    async def main():
+        with watching(pages) as (saves, node), Limited(tmp_path / "last.pt", "w") as file:
+            with pytest.raises((OSError, RuntimeError)):
+                torch.save({}, file)
+            saves.poll()
+            (alert,) = node.agent.alerts
+            assert f"{tmp_path}/last.pt" in alert.text
+            assert "quota" in alert.text
+
+    asyncio.run(main())
+
+
+def test_the_words_to_resume_are_no_part_of_the_command():
+    plain, resuming = (parse([*words, "-m", "train"], {}) for words in ([], RESUMES))
+    assert resuming.resume_args == ("--resume", "a {}")
+    assert (resuming.command, resuming.entry_digest) == (plain.command, plain.entry_digest)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        RESUMES[:1],
+        RESUMES[1:],
+        [*RESUMES, "--rescue"],
+        [*RESUMES, "--resume-args='"],
+        [*RESUMES, "--checkpoint-dir=s3://b"],
+    ],
+)
+def test_options_that_cannot_resume_are_refused(words):
+    with pytest.raises(UsageError, match=r"--resume-args|--checkpoint-dir"):
+        parse([*words, "-m", "train"], {})
