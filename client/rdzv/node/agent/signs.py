@@ -51,7 +51,7 @@ def apply(agent: Agent, fact: SignFact, now: float) -> Step:
         case WorkersLooked():
             at = it.at if it.steps in (None, fact.steps) or it.paused_at is not None else now
             agent = replace(agent, signs=replace(it, at=at, steps=fact.steps))
-            return (agent, []) if fact.is_saving else _pause_if_due(agent, group, now)
+            return (agent, []) if fact.is_saving or agent.is_saving else _pause_if_due(agent, group, now)
         case MemberAsked() if 0 < fact.group_rank < group.assignment.group_size:
             succeeded = it.succeeded | {fact.group_rank} if fact.has_succeeded else it.succeeded
             it = replace(it, asked_at=it.asked_at.set(fact.group_rank, now), succeeded=succeeded)
