@@ -355,7 +355,7 @@ def test_a_save_with_a_rename_at_the_top_of_a_resumed_epoch_steps_aside(job):
 
     job.fail(run, Script(("begin", BATCHES + 3)))
     first = torch.load("1.pt")["0.weight"]
-    assert "changes 1.pt" in job.steps_aside(run, Script())
+    assert "the top of an epoch changes part" in job.steps_aside(run, Script())
     assert torch.equal(torch.load("1.pt")["0.weight"], first)
 
 
