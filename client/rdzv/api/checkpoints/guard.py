@@ -8,31 +8,48 @@ that is about to change a checkpoint waits until its launcher lifts the guard or
 from __future__ import annotations
 
 import contextlib
+import glob
 import json
 import os
 import re
 import time
 from typing import Any
 
+from rdzv.api.checkpoints.names import without_counters
 from rdzv.compat import audit, loaded_torch
 from rdzv.page import mine, saves
 from rdzv.page.layout import GUARDED, Word
 
 NAP_S = 0.02
 _AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"))
+# The folder of a checkpoint may be the script's output folder, where it writes logs and settings before it resumes.
+_NO_STATE = re.compile(r"(\.(log|out|txt|csv|jsonl|ya?ml|md|py)|(args|arguments|config|params|results)\.json)$")
 
 
 class _Guard:
     def __init__(self, page: mine.Page, paths: list[str]) -> None:
+        """`paths`: the newest checkpoints of the job. The older ones are found by their series. A later one may be
+        torn, and a script may remove it before it resumes."""
         self.page = page
-        self.paths = {os.path.realpath(path): path for path in paths if os.path.exists(path)}
+        newest = {os.path.realpath(path): path for path in paths if os.path.exists(path)}
+        self._series = {without_counters(real) for real in newest}
+        stats = [os.stat(real) for real in newest]
+        self._inodes = {(stat.st_dev, stat.st_ino) for stat in stats}
+        last_ns = max((stat.st_mtime_ns for stat in stats), default=0)
+        self.paths = dict(newest)
+        for pattern in {without_counters(glob.escape(real)) for real in newest}:
+            for path in glob.glob(pattern):
+                with contextlib.suppress(OSError):
+                    if without_counters(path) in self._series and os.lstat(path).st_mtime_ns <= last_ns:
+                        self.paths.setdefault(path, path)
 
     def before_change(self, path: str) -> None:
         """`path` is real. A link to a checkpoint may be replaced, and a folder may get further files."""
         if not os.path.lexists(path):
             return
         for real, named in self.paths.items():
-            if (_is_within(path, real) or _is_within(real, path)) and os.path.exists(real):
+            is_affected = _is_within(real, path) or (_is_within(path, real) and not _NO_STATE.search(path))
+            if is_affected and os.path.exists(real):
                 saves.send(self.page, "replaces", path=named)
                 while self.page.words[Word.GUARD]:
                     time.sleep(NAP_S)
@@ -40,13 +57,12 @@ class _Guard:
 
     def note_read(self, path: str) -> None:
         """An older checkpoint of the same series counts too, and so does another link to the same file."""
-        series = _series(path)
-        for real in self.paths:
-            with contextlib.suppress(OSError):
-                if os.path.isfile(path) and (_is_within(series, _series(real)) or os.path.samefile(path, real)):
-                    saves.send(self.page, "opened", path=path)
-                    self.paths = {}
-                    return
+        with contextlib.suppress(OSError):
+            found, series = os.stat(path), without_counters(path)
+            is_part = not _NO_STATE.search(path) and any(_is_within(series, known) for known in self._series)
+            if is_part or (found.st_dev, found.st_ino) in self._inodes:
+                saves.send(self.page, "opened", path=path)
+                self.paths = {}
 
 
 _guards: list[_Guard] = []  # at most one
@@ -97,7 +113,7 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
             _before_removal(os.fsdecode(args[1]))
             if any(os.path.realpath(path) in guard.paths for guard in _guards):  # a rotation would lose it next
                 _before_removal(path)
-        elif args[-1] in (None, -1):  # a call with the descriptor of a folder is a part of `shutil.rmtree`
+        elif args[1:] in ((), (None,), (-1,)):  # a call with the descriptor of a folder is a part of `shutil.rmtree`
             _before_removal(path)
 
 
@@ -108,7 +124,3 @@ def _before_removal(path: str) -> None:
 
 def _is_within(path: str, folder: str) -> bool:
     return path == folder or path.startswith(folder + "/")
-
-
-def _series(path: str) -> str:
-    return re.sub(r"((?:epoch|step|iter|iteration|checkpoint|ckpt)[-_=]?)\d+", r"\1*", path)

@@ -73,3 +73,8 @@ def series(name: str) -> tuple[str, int] | None:
     if found is None or stem(name) is None:
         return None
     return f"{name[: found.start(1)]}*{name[found.end(1) :]}", int(found[1])
+
+
+def without_counters(path: str) -> str:
+    """Return the path with `*` for each step or epoch, so that it is equal for the checkpoints of one series."""
+    return re.sub(r"((?:epoch|step|iter|iteration|checkpoint|ckpt)[-_=]?)\d+", r"\1*", path)
