@@ -68,3 +68,8 @@ def test_a_tag_of_deepspeed_is_unfinished_while_latest_names_the_one_before(tmp_
 
 def test_files_that_are_gone_or_have_no_path_are_nothing(tmp_path):
     assert inspect([Written(""), Written(f"{tmp_path}/gone/gone/last.pt"), Written("/\0")]) == Found()
+
+
+def test_a_pipe_to_which_the_script_has_saved_is_not_opened(tmp_path):
+    os.mkfifo(pipe := tmp_path / "last.pt")
+    assert inspect([Written(str(pipe), pipe.stat().st_ino)]) == Found()

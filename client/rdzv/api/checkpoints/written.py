@@ -128,7 +128,7 @@ def _present_names(file: Written) -> list[Path]:
         return []
     path = Path(file.path)
     if path.exists():
-        return [path]
+        return [path] if path.is_file() or path.is_dir() else []  # a read from a pipe would take the script's data
     if not path.parent.is_dir():
         return [folder / path.name for folder in _with_inode(path.parent.parent, file.folder_inode)]
     return list(_with_inode(path.parent, file.inode)) or list(_with_inode(path.parent.parent, file.inode))
