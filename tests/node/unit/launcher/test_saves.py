@@ -66,13 +66,14 @@ def test_the_agent_and_the_limit_for_hangs_know_of_a_save(pages, tmp_path):
     asyncio.run(main())
 
 
-def test_a_stop_comes_between_two_of_endless_side_files(pages, tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", ["predictions{}.pt", "step-{}.pt", "last.pt"])
+def test_a_stop_comes_between_two_of_endless_files(pages, tmp_path, monkeypatch, name):
     monkeypatch.setattr(launcher_saves, "SIDE_FILES_S", 0.0)
     is_over = threading.Event()
 
     def predict():
         for number in itertools.takewhile(lambda _: not is_over.wait(0.005), itertools.count()):
-            torch.save(torch.ones(1), tmp_path / f"predictions{number}.pt")
+            torch.save({"weights": torch.ones(1)}, tmp_path / name.format(number))
 
     async def main():
         with watching(pages) as (saves, node):
@@ -81,7 +82,7 @@ def test_a_stop_comes_between_two_of_endless_side_files(pages, tmp_path, monkeyp
                 await asyncio.sleep(0.01)
                 saves.poll()
             assert 0 < await saves.finish(60, (), bool) < 60
-            assert all(torch.load(path) == 1 for path in tmp_path.iterdir())
+            assert all(torch.load(path)["weights"] == 1 for path in tmp_path.iterdir())
             is_over.set()
             pages.of_workers[0].words[Word.SAVE_GATE] = 0
             thread.join()

@@ -13,6 +13,7 @@ import json
 import math
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from rdzv.api.checkpoints import written
+from rdzv.api.checkpoints import names, written
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
@@ -45,8 +46,9 @@ INSPECT_S = 0.25  # between two inspections of a save that is not over
 SHARE_S = 3.0  # between two reports of new checkpoints, because each goes to all nodes
 REFRESH_S = 15.0  # of an answer that has not changed otherwise
 FILES_S = 2.0  # for the last inspection of a round, and to explain a failure; the file system may hang
-# After this time and this many files, a stop lets no further one begin, unless they look like a checkpoint.
+# After this time and this many files, a stop lets no further one begin, unless they look like one checkpoint.
 SIDE_FILES_S, SIDE_FILES_MIN = 2.0, 8
+REPEATS_MIN = 3  # of one name, apart from its step, after which these files are several checkpoints
 OTHER_NODES_S = 2.0  # for the news that a rank of another node has resumed
 SIGNAL_S = 0.5  # until the workers have the signal of a stop, with much to spare
 LOADS_KEPT = 16
@@ -347,11 +349,12 @@ class Saves:
             if not waited_s and (group := self._agent().worker_group) is not None:
                 who = group.assignment.who(min(savers))
                 self._inform(f"{who} is saving, and may finish for up to {within_s:.0f} s (--shutdown-timeout)")
-            is_endless = waited_s >= SIDE_FILES_S and all(_saves_side_files(worker) for worker in savers.values())
+            is_endless = waited_s >= SIDE_FILES_S and all(_saves_without_end(worker) for worker in savers.values())
             _set(words, Word.SAVE_GATE, is_endless)
             _set(words, Word.HOLD, 1)
             await asyncio.sleep(REST_S)
             waited_s = self._loop.time() - began_at
+        _set(words, Word.SAVE_GATE, 1)
         for word in (Word.SAVE_GATE, Word.HOLD):  # a script may save when it gets the signal
             self._loop.call_later(SIGNAL_S, _set, words, word, 0)
         return waited_s
@@ -408,10 +411,13 @@ def _set(pages: list[memoryview[int]], word: Word, value: int) -> None:
         words[word] = value
 
 
-def _saves_side_files(worker: _Worker) -> bool:
-    """Return whether a worker writes files such as predictions, of which any number may follow."""
+def _saves_without_end(worker: _Worker) -> bool:
+    """Return whether any number of files may follow: predictions, or checkpoints between which no step is counted."""
     current = worker.watch.current
-    return current is not None and len(current.files) >= SIDE_FILES_MIN and not worker.is_checkpoint
+    if current is None or len(current.files) < SIDE_FILES_MIN:
+        return False
+    repeats = Counter(names.without_counters(file.path) for file in current.files if file.path)
+    return not worker.is_checkpoint or max(repeats.values(), default=0) >= REPEATS_MIN
 
 
 def _writes(pid: int, *, with_children: bool) -> tuple[int, bool]:
