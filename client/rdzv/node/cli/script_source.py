@@ -8,13 +8,17 @@ import re
 import tokenize
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
 from rendezvousd.common.text_files import CHARS_MAX
 
 MODULES_MAX = 500  # names that are looked up
-_IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
+_IMPORT = re.compile(
+    r"(?:^|[;:])[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import\b[ \t]*(?:\(([^()]*)|((?:[\w., \t]|\\\n)*))", re.MULTILINE
+)
+_COMMENT = re.compile(r"#.*")
 _INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh")
 
 
@@ -28,14 +32,22 @@ def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, st
     """Return the texts of `sources` by their paths. `folders`: further ones in which modules are looked up."""
     files, folders = _first_files(options, folders)
     paths = list(files)
-    seen: set[str] = set()
+    seen: set[tuple[str, str]] = set()
+    is_folder = cache(os.path.isdir)
     for path in paths:  # it grows
-        names = [name for name in _imported(files[path]) if name not in seen][: MODULES_MAX - len(seen)]
-        seen.update(names)
-        for name in names:
-            found = _module([*folders, os.path.dirname(path)], name)  # the last one is for relative imports
-            paths += found.keys() - files.keys()
-            files |= found
+        for imported in _imported(files[path]):
+            name, home = imported.lstrip("."), os.path.dirname(path)
+            dots = len(imported) - len(name)
+            for _ in range(dots - 1):
+                home = os.path.dirname(home)
+            places = [home] if dots else [*folders, home]
+            key, packages = (home if dots else "", name), name.split(".")[:-1]
+            is_possible = not packages or any(is_folder(os.path.join(place, *packages)) for place in places)
+            if is_possible and key not in seen and len(seen) < MODULES_MAX:
+                seen.add(key)
+                found = _module(places, name)
+                paths += found.keys() - files.keys()
+                files |= found
     return files
 
 
@@ -72,12 +84,14 @@ def _first_files(options: Options, folders: Sequence[str]) -> tuple[dict[str, st
 
 
 def _imported(text: str) -> list[str]:
-    """Return the names that may be modules."""
+    """Return the names that may be modules, and those of their packages. A relative one begins with its dots."""
     names = []
-    for package, imported in _IMPORT.findall(text):
-        names.append(package)
-        names += [f"{package}.{it.split()[0]}" for it in imported.split(",") if it.strip()]
-    return list(dict.fromkeys(name.strip(".") for name in names if name.strip(".")))
+    for package, enclosed, plain in _IMPORT.findall(_COMMENT.sub("", text)):
+        prefix = f"{package}." if package.strip(".") else package
+        items = (enclosed or plain).replace("\\", " ").split(",")
+        for name in (package, *(prefix + item.split()[0] for item in items if item.strip())):
+            names += [name[: part.end()] for part in re.finditer(r"\w+", name)]
+    return list(dict.fromkeys(names))
 
 
 def _module(folders: Sequence[str], name: str) -> dict[str, str]:

@@ -66,6 +66,26 @@ def test_the_sources_are_the_script_and_its_own_modules(tmp_path):
 
 
 @pytest.mark.parametrize(
+    "files",
+    [
+        {"t.py": "from config import (\n    RATE,\n)\n", "config.py": "c"},
+        {"t.py": "from lib import (  # (two)\n    a,\n    b as c,\n)\n", "lib/a.py": "a", "lib/b.py": "b"},
+        {"t.py": "import os, \\\n    a\nx = 1; import b\nif x: import c\n", "a.py": "a", "b.py": "b", "c.py": "c"},
+        {"t.py": "from config import *\n", "config.py": "c"},
+        {"t.py": "import lib.a", "lib/__init__.py": "i", "lib/a.py": "a"},
+        {"t.py": "import lib.sub.a", "lib/sub/a.py": "from ..config import RATE", "lib/config.py": "c"},
+        {"t.py": "import u, lib.a", "u.py": "u", "lib/a.py": "from . import u", "lib/u.py": "another u"},
+        {"t.py": f"from torch import {', '.join(f'n{number}' for number in range(600))}\nimport a", "a.py": "a"},
+    ],
+)
+def test_the_sources_follow_each_form_of_an_import(tmp_path, files):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert sorted(sources(parse([str(tmp_path / "t.py")], {}))) == sorted(files.values())
+
+
+@pytest.mark.parametrize(
     ("environ", "warns"),
     [(BATCH, True), ({}, False), ({"SLURM_JOB_NUM_NODES": "1"}, False), ({**BATCH, "SLURM_STEP_ID": "0"}, False)],
 )
