@@ -11,6 +11,7 @@ from typing import Any
 from packaging.version import InvalidVersion, Version
 
 from rdzv.compat import patching
+from rdzv.compat.swallowed import log_swallowed
 
 _MISSING = object()
 
@@ -53,4 +54,5 @@ def _numbers(version: str) -> tuple[int, ...]:
     try:
         return Version(version).release[:2]
     except InvalidVersion:
+        log_swallowed()
         return ()
