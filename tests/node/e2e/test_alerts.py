@@ -44,10 +44,11 @@ def expect_alert(jobs):
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}") as reply:
             return reply.read().decode()
 
+    def alerts():
+        return {kind: text for kind, text, _time in json.loads(get("api/job?id=job"))["job"]["alerts"]}
+
     def expect(kind, pattern):
-        jobs.until(
-            lambda: re.search(pattern, dict(json.loads(get("api/job?id=job"))["job"]["alerts"]).get(kind, "")), kind
-        )
+        jobs.until(lambda: re.search(pattern, alerts().get(kind, "")), kind)
         for command in "why", "events":
             line = [RDZVRUN.with_name("rdzvctl"), f"--endpoint={endpoint}", command, "job"]
             shown = subprocess.run(line, text=True, capture_output=True, check=False).stdout
