@@ -38,7 +38,7 @@ def check_size(options: Options, line: CommandLine, environ: Mapping[str, str]) 
         raise UsageError(
             f"{starter} has started {started} launchers, and this job has 1 node, so {effect}: give --nnodes={nodes}"
             f"{' --rdzv-endpoint=HOST' * options.standalone}{one_each * has_several}. "
-            "For separate jobs, give --standalone"
+            f"{_ON_PURPOSE}"
         )
 
 
