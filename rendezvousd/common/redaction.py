@@ -49,7 +49,7 @@ _TOKEN_OF_TEXT = re.compile(
     r"(?:^|_)(?:eos|bos|eod|eot|pad|unk|mask|sep|cls|start|end|stop|special|image|patch|per"
     r"|placeholder|initializer)_token"
 )
-_OF_SERVICE = re.compile(r"(?:^|_)(?:github|gitlab|gh|slack|bot|session)_token|^(?:db_?|pg)pass$")
+_OF_SERVICE = re.compile(r"(?:^|_)(?:github|gitlab|gh|slack|bot|session)_(?:token|pat$)|^(?:db_?|pg)pass$")
 _MAYBE = re.compile(r"token(?!i[sz])|key$|^use_wandb$")
 
 _OF_A_WORD = string.ascii_letters + string.digits + string.punctuation
@@ -71,10 +71,13 @@ def has_secret_form(value: str) -> bool:
 
 
 def is_credential(name: str, value: str) -> bool:
-    """Return whether a variable is a secret beyond doubt, unlike LABEL_KEY=fine."""
+    """Return whether a variable is a secret beyond doubt, unlike LABEL_KEY=fine and RUN=sk-learn-baseline."""
     name = name.lower()
+    is_random = bool(_RANDOM.match(value[:EXAMINED_MAX]))
+    if has_secret_form(value) and (is_random or "://" in value or "PRIVATE KEY" in value):
+        return True
     is_known = (_ALWAYS.search(name) or _OF_SERVICE.search(name)) and not _PLACE.search(name)
-    return bool(is_known or (_is_secret(name, value) and _RANDOM.match(value[:EXAMINED_MAX])))
+    return bool(is_known or (_is_secret(name, value) and is_random))
 
 
 def _is_secret_variable(name: str, value: str) -> bool:

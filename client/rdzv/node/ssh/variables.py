@@ -42,7 +42,8 @@ _SECRET = re.compile(
 )
 _NAMES_A_FILE = re.compile(r".*_(?:FILE|PATH|DIR)|RENDEZVOUSD_TLS_KEY|GOOGLE_APPLICATION_CREDENTIALS")
 _SEARCH_PATH = re.compile(
-    r"PATH|(?:PYTHON|MAN|INFO|MODULE|CLASS|C)PATH|(?:LD_LIBRARY|LIBRARY|PKG_CONFIG|CMAKE_PREFIX|C_INCLUDE|CPLUS_INCLUDE)_PATH"
+    r"PATH|(?:PYTHON|MAN|INFO|MODULE|CLASS|C|GO)PATH|PERL5LIB"
+    r"|(?:(?:DY)?LD_LIBRARY|LIBRARY|PKG_CONFIG|CMAKE_PREFIX|C_INCLUDE|CPLUS_INCLUDE)_PATH"
 )
 
 
@@ -164,7 +165,7 @@ def _named(environ: Mapping[str, str], patterns: Sequence[str]) -> set[str]:
 def _is_setting(name: str, value: str) -> bool:
     if any(kind.fullmatch(name) for kind in (_OF_HOST, _OF_SET_UP, _NETWORK_DEVICE, _SEARCH_PATH)):
         return False
-    return name not in _SCRATCH and not _has_secret_form(value) and not is_credential(name, value)
+    return name not in _SCRATCH and not is_credential(name, value)
 
 
 def _has_secret_form(value: str) -> bool:

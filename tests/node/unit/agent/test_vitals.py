@@ -183,7 +183,7 @@ def test_a_job_that_is_too_small_is_named_with_the_option(line, environ, expecte
 @pytest.mark.parametrize(
     ("line", "environ", "expected"),
     [
-        ("", TWO, "as rank 0: give --nnodes=2 --rdzv-endpoint=HOST. For separate jobs, give --standalone"),
+        ("", TWO, "as rank 0: give --nnodes=2 --rdzv-endpoint=HOST. If that is intended, give --no-size-warning"),
         ("--master-addr=far", TWO, "only one would train: give --nnodes=2."),
         ("", TWO | {"SLURM_STEP_NUM_TASKS": "16"}, "--nnodes=2 .*--ntasks-per-node=1"),
         ("", {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "1"}, "mpirun has started 2 .*--nnodes=2"),

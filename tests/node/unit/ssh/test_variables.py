@@ -120,3 +120,7 @@ def test_a_host_keeps_the_names_of_its_network_devices():
     environ, _ = combine(login, found.imposed, for_other_user(found.offered))
     assert environ == {"NCCL_SOCKET_IFNAME": "eth0", "NCCL_IB_HCA": "mlx5"}
     assert combine(login, select(command, ["NCCL_*"]).imposed, {})[0]["NCCL_SOCKET_IFNAME"] == "wlan0"
+
+
+def test_a_setting_that_only_looks_like_a_secret_is_not_left_behind_in_silence():
+    assert lacking({"PROMPT": "Basic Arithmetic", "RUN": "sk-learn-baseline-2"}, {}) == ["PROMPT", "RUN"]
