@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from msgspec.structs import replace
-
 from rendezvousd.common.model import Resumed
 
 if TYPE_CHECKING:
@@ -116,22 +114,7 @@ class Rescues(Protocol):
 
 
 class IdleRescues(Rescues):
-    """A job without `--rescue` keeps nothing. Its steps may have no numbers, so the end of a round gets their count."""
-
-    _pages: Pages | None = None
-    _round_uid = ""  # of the count
-    _counted = (0, False)
-
-    async def start(self, tasks: TaskGroup, pages: Pages, supervisor: Supervisor) -> tuple[str, ...]:
-        self._pages = pages
-        return await super().start(tasks, pages, supervisor)
-
-    def with_snapshots(self, gone: facts.WorkersGone) -> facts.WorkersGone:
-        return replace(gone, counted=self._counted) if gone.round_uid == self._round_uid else gone
-
-    def ended(self, local_rank: int) -> None:
-        if self._pages is not None:  # they are dropped before the round's last fact
-            self._round_uid, self._counted = self._pages.round_uid, self._pages.counted()
+    """A job without `--rescue` keeps nothing."""
 
 
 def make_rescues(

@@ -275,8 +275,15 @@ class WorkerWatcher:
         if is_ours and (group := self._agent().worker_group) is not None and self._ended != round_uid:
             self._ended = round_uid
             self._alerts.end_round(self._agent(), group)
-        reached, is_done = self._pages.reached() if is_ours else None, is_ours and self._pages.is_done()
-        return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached, is_done=is_done)
+        if not is_ours:
+            return facts.WorkersGone(round_uid=round_uid, step=self._pages.step())
+        return facts.WorkersGone(
+            round_uid=round_uid,
+            step=self._pages.step(),
+            reached=self._pages.reached(),
+            is_done=self._pages.is_done(),
+            counted=self._pages.counted(),
+        )
 
     def read_start(self) -> bool:
         """Report what the workers have written when they began: their first step, and the world sizes that they can
