@@ -1,5 +1,10 @@
 """The versions and the fields of the daemon's stored formats, one fact on each line. It also runs on a release."""
 
+import contextlib
+import sqlite3
+import tempfile
+from importlib.util import find_spec
+
 import msgspec
 
 from rendezvousd.core import records
@@ -17,9 +22,31 @@ FORMATS = {
         timeline_records.VERSION,
     ),
 }
+HAS_STATE_FOLDER = find_spec("rendezvousd.backends.local_file") is not None  # 0.12 has none, and stores no accounts
+if HAS_STATE_FOLDER:
+    from rendezvousd.backends import local_file
+    from rendezvousd.engine.accounts import Account
+    from rendezvousd.leader import kept_accounts
+
+    FORMATS["account"] = ([Account], (int(kept_accounts.VERSION), 0))
+
+
+def database():
+    """Yield the facts of a new state.db."""
+    with tempfile.TemporaryDirectory() as folder, contextlib.closing(local_file.LocalFile(folder)) as file:
+        file.open()
+        file.commit({})
+        with contextlib.closing(sqlite3.connect(file.path)) as connection:
+            (newest,) = connection.execute("PRAGMA user_version").fetchone()
+            yield from (f"version database {version}" for version in range(1, newest + 1))
+            columns = "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c"
+            for table, column, kind in connection.execute(columns):
+                yield f"stored database {table}.{column} {kind}"
 
 
 def stored():
+    if HAS_STATE_FOLDER:
+        yield from database()
     for what, (types, (major, newest)) in FORMATS.items():
         yield from (f"version {what} {major}.{minor}" for minor in range(newest + 1))
         for name, it in msgspec.json.schema_components(types)[1].items():

@@ -45,7 +45,7 @@ def test_only_names_that_users_are_shown_are_promised():
     assert surface(shows) & (private | public) == public
 
 
-@pytest.mark.parametrize("what", FORMATS)
+@pytest.mark.parametrize("what", [*FORMATS, "database"])
 def test_a_stored_format_loses_nothing_and_has_a_new_version_if_it_has_changed(what):
     before, today = released("formats.txt"), set(stored())
     assert [line for line in gone(before, today) if line.split()[1] == what] == []
