@@ -32,8 +32,8 @@ from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.lookalikes import Lookalikes
 from rendezvousd.core.machine import step, step_in_crowd
 from rendezvousd.core.model import Job, NodeReport, NodeUid
-from rendezvousd.core.rules import recover, restored, slow_write, worker_lease
-from rendezvousd.core.rules.admit import Instance, found, instance, runs_another, superseding, why_it_waits
+from rendezvousd.core.rules import decisions, recover, restored, slow_write, worker_lease
+from rendezvousd.core.rules.admit import Instance, found, instance, runs_another, superseding, takes_up, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.core.users import taken
 from rendezvousd.engine.cordons import Cordons
@@ -74,6 +74,7 @@ class Engine:
         self.shared = shared
         self.is_durable = shared is not None  # the stores of jobs and the cordons outlive this daemon
         self.earlier: dict[str, Job] = {}  # by run id: stored jobs whose nodes may return; see leader/local_term.py
+        self.continuable: set[JobUid] = set()  # those of them that have a store, and certainly had not ended
         self.takeover_s = 0.0 if shared is None else shared.takeover_s
         self.timing, self.limits = timing, limits
         self._leases = self.leases = NodeLeases(timing)
@@ -539,10 +540,14 @@ class Engine:
         if dispensable := self._job_limit.claim(run_id, now):
             self._post(dispensable, Envelope(TimePassed()))
             raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
-        job = found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
         stored = self.earlier.get(run_id)
+        if stored is not None and stored.uid in self.continuable and takes_up(stored, report, now):
+            report = replace(report, watermark=stored.watermark)
+        job = found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
         if stored is None or stored.uid != job.uid:
             return job
+        if job.uid in self.continuable:
+            job = decisions.note_store(job)
         if stored.ending is not None and stored.ending.outcome is Outcome.CLOSED:
             raise NoSuchJob(f"job {run_id!r} was closed before the daemon was restarted")
         return self.history.recall(recover.with_record(job, stored))

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 
 from rendezvousd.backends.base import Stored
 from rendezvousd.backends.folder import FolderBackend, FolderStores
+from rendezvousd.backends.live_marks import LiveMarks
 from rendezvousd.backends.local_state import LocalStores, LocalTables
 from rendezvousd.common import aio
 from rendezvousd.core.history import JobEvent, JobEventKind
@@ -42,6 +43,7 @@ class LocalTerm:
         self._tables = LocalTables(folder)
         self.stores = LocalStores(self._tables, "stores")
         self._backend = FolderBackend(self._tables, folder)
+        self._marks = LiveMarks(lambda: self._tables.folder)
         self._written: dict[str, Stored] = {}  # by run id
         self._unlisted: dict[str, Account] = {}  # by run id: of stored jobs whose nodes probably return at once
         self._has_ended = asyncio.Event()
@@ -54,7 +56,8 @@ class LocalTerm:
         self._engine.cordons = Cordons(self.stores, LocalStores(self._tables, "formats"))
         self._engine.history.on_event.append(self._note)
         self._leader_gate.share("", lambda: "", lambda: self._tables.trouble)
-        tasks = [asyncio.create_task(self._keep()), asyncio.create_task(self._tables.write_for_ever())]
+        loops = self._keep(), self._tables.write_for_ever(), self._marks.write_for_ever()
+        tasks = [asyncio.create_task(loop) for loop in loops]
         try:
             with contextlib.suppress(TimeoutError):
                 async with aio.timeout(OPEN_S):
@@ -66,6 +69,7 @@ class LocalTerm:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            await self._marks.close()
             await self._tables.close()
 
     async def _keep(self) -> None:
@@ -78,6 +82,7 @@ class LocalTerm:
         histories = KeptHistories(engine.history, FolderStores(tables, "history"), FolderStores(tables, "timelines"))
         accounts = KeptAccounts(self._leader_gate.accounts, FolderStores(tables, "accounts"))
         try:
+            await self._marks.load()
             await engine.cordons.load()
             self._written = {stored.job.run_id: stored for stored in await self._backend.load(engine.now())}
             jobs = [stored.job for run_id, stored in self._written.items() if run_id not in engine.job_entries]
@@ -90,6 +95,7 @@ class LocalTerm:
                 await self._follow_for_ever()
         except Exception:  # jobs must run on
             log.exception("the history of jobs is no longer stored")
+            self._marks.keep(seen=(), awaited=())
             self._has_loaded.set()
 
     def _expect(self, job: Job) -> None:
@@ -100,6 +106,8 @@ class LocalTerm:
         if job.ending is not None:
             self._leader_gate.accounts.add(account_of(self._engine, job))
             return
+        if self._marks.was_live(job.uid, job.spec.timing.join_s):
+            self._engine.continuable.add(job.uid)
         ended_unix_s = self._engine.history.ended_unix_s(job)
         self._unlisted[job.run_id] = account_of(self._engine, job, NOT_RETURNED, ended_unix_s)
         self._engine.history.add(job, JobEvent(kind=JobEventKind.DAEMON_LEADS, text="the daemon was restarted"))
@@ -147,7 +155,20 @@ class LocalTerm:
         """Return the jobs that need a record, by run id."""
         return self._engine.earlier | {run_id: entry.job for run_id, entry in self._engine.job_entries.items()}
 
+    def _mark_jobs(self) -> None:
+        """Mark the live jobs that have a store, unless their records are behind."""
+        engine = self._engine
+        engine.continuable &= {job.uid for job in engine.earlier.values()}
+        jobs = [job for job in self._jobs().values() if job.ending is None and not self._tables.trouble]
+        stored = [job for job in jobs if job.run_id not in engine.job_entries]
+        served = [job for job in jobs if job.run_id in engine.job_entries and job.work.decisions.has_store]
+        self._marks.keep(
+            seen=[job.uid for job in served if job.nodes],
+            awaited=[job.uid for job in served] + [job.uid for job in stored if job.uid in engine.continuable],
+        )
+
     async def _write_jobs(self) -> None:
+        self._mark_jobs()
         jobs = self._jobs()
         for run_id in self._written.keys() - jobs.keys():
             await self._backend.delete(run_id, expected=self._written.pop(run_id).revision)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from itertools import chain
 
+from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
@@ -106,6 +107,19 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
         return False
     same = bool(report.submission) and report.submission == job.submission
     return same or job.recovering is not None or lost.may_return(job, now)
+
+
+def takes_up(stored: Job, report: NodeReport, now: float) -> bool:
+    """Return whether a new launcher continues a job of the local backend, none of whose nodes has returned.
+
+    Rule "Continued job": If the daemon and all launchers of a job with a store die together, the job counts as lost at
+    the daemon's start. A new launcher continues it as it would without that restart.
+    Why: With an empty store, the script would train its data again.
+    Checked in tests/daemon/wire/test_local_backend.py.
+    """
+    lost_at = stored.began_at if stored.nodes else stored.lost_at
+    without_nodes = replace(stored, nodes=Map(), lost_at=lost_at, recovering=None)
+    return not report.watermark.job_uid and instance(without_nodes, report, now) is Instance.THIS
 
 
 def runs_another(job: Job, report: NodeReport) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from rendezvousd.backends import local_file
+from rendezvousd.backends import live_marks, local_file
 from rendezvousd.backends.local_state import LocalTables
 from rendezvousd.common.calls import STORE
 from rendezvousd.config.load import load
@@ -22,6 +22,7 @@ from tests.daemon.wire.test_ended_jobs import fail
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
 from tests.support.etcd import etcd
+from tests.support.in_thread import in_thread
 from tests.support.ports import free_port
 from tests.support.wire.ctl import Rdzvctl, play, started
 from tests.support.wire.node import cast
@@ -157,7 +158,7 @@ def test_a_failed_write_changes_nothing_and_a_removed_folder_is_written_again(tm
     file.close()
 
 
-async def add(node, listen):
+async def add(node, listen, amount=1):
     scope = store_pb2.Scope(
         run_id="job", job_uid=node.desired_state.job_uid, generation=node.desired_state.assigned.store_generation
     )
@@ -165,7 +166,7 @@ async def add(node, listen):
         call = channel.unary_unary(
             f"/{STORE}/Add", store_pb2.AddRequest.SerializeToString, store_pb2.AddReply.FromString
         )
-        return (await call(store_pb2.AddRequest(scope=scope, key="next", amount=1))).sum
+        return (await call(store_pb2.AddRequest(scope=scope, key="next", amount=amount))).sum
 
 
 @pytest.mark.parametrize(
@@ -200,6 +201,59 @@ def test_a_store_outlives_a_kill_or_its_job_ends_with_92(tmp_path, listen, backe
                 await node.until(lambda state: state.ended.exit_code == 92)
 
     asyncio.run(scene())
+
+
+@pytest.mark.parametrize(("change", "wanted"), [("none", 2), ("options", 1), ("long ago", 1), ("no mark", 1)])
+def test_a_new_launcher_continues_a_job_that_has_died_with_its_daemon(tmp_path, listen, change, wanted):
+    def marks():
+        return list(folder_of(listen).glob(f"*{live_marks.SUFFIX}"))
+
+    async def scene():
+        async with cast(listen) as make:
+            with daemon(tmp_path, "--recovery=0.2", listen=listen) as served:
+                await started(node := make("job", "a", "1"))
+                await add(node, listen)
+                await in_thread(until, marks, "the job is marked")
+                await add(node, listen, amount=0)  # a write to the store makes the job's record durable too
+                served.process.kill()
+        if change == "long ago":
+            os.utime(marks()[0], (0, 0))
+        if change == "no mark":
+            marks()[0].unlink()
+        async with cast(listen) as make:
+            with daemon(tmp_path, "--recovery=0.2", listen=listen):
+                node = make("job", "a", "1", max_restarts=int(change == "options"))
+                await node.open()
+                await node.until(lambda state: state.HasField("waiting"))
+                await node.offer()
+                assert (await node.assigned()).round == wanted
+                assert await add(node, listen) == wanted
+                assert (await Rdzvctl(listen)("close", "job", "--yes")).code == 0
+                await in_thread(until, lambda: not marks(), "an ended job has no mark")
+
+    asyncio.run(scene())
+
+
+def test_a_mark_that_cannot_be_removed_does_not_count(tmp_path, monkeypatch):
+    monkeypatch.setattr(live_marks, "MEMORY", tmp_path)
+
+    def read_only(*_, **__):
+        raise OSError("Read-only file system")
+
+    async def next_daemon(*seen):
+        marks = live_marks.LiveMarks(lambda: str(tmp_path))
+        await marks.load()
+        was_live = marks.was_live("../uid", 600)
+        marks.keep(seen, ())
+        await marks.close()
+        return was_live
+
+    assert [asyncio.run(next_daemon("../uid")) for _ in range(2)] == [False, True]
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", read_only)
+        asyncio.run(next_daemon())
+    assert not asyncio.run(next_daemon())
+    assert list(tmp_path.glob("*.live")) + list(tmp_path.glob("*.void")) == []
 
 
 def test_a_restart_repeats_no_alert_and_no_message(tmp_path, listen):
