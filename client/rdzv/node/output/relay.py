@@ -335,19 +335,21 @@ class Relay:
         nap = select.poll()
         nap.register(self._wake, select.POLLIN)
         while not self._over:
-            ready = [fd for fd, _ in self._epoll.poll(TICK_S if self._ticks() else None)]  # in the order of arrival
-            if self._wake in ready:
-                os.eventfd_read(self._wake)
-                while self._calls:
-                    self._calls.popleft()()
+            due = len(self._calls)  # all output from before these calls is in the next poll
+            timeout_s = 0 if due else TICK_S if self._ticks() else None
+            ready = [fd for fd, _ in self._epoll.poll(timeout_s)]  # in the order of arrival
             streams = [self._streams[fd] for fd in ready if fd in self._streams]
             size = sum(stream.read() for stream in streams if not stream.ended)
+            if self._wake in ready:
+                os.eventfd_read(self._wake)
+            for _ in range(due):  # only now, or a drain could put a traceback before the line that was printed first
+                self._calls.popleft()()
             now = time.monotonic()
             for stream in list(self._streams.values()):
                 stream.show_live(now)
                 self._forget(stream)
             self._hold_back()
-            if size > (NAP_BYTES if any(stream.is_drawn for stream in streams) else 0):
+            if not self._calls and size > (NAP_BYTES if any(stream.is_drawn for stream in streams) else 0):
                 nap.poll(NAP_S * 1000)
         # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
 

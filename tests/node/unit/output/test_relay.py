@@ -410,3 +410,26 @@ def test_the_caller_that_ends_the_thread_may_be_slower_than_the_thread(monkeypat
             monkeypatch.setattr(os, "eventfd_write", slowly)
 
     run(story)
+
+
+def test_a_drain_keeps_the_order_of_two_streams():
+    async def story():
+        async with relaying() as (relay, writer, reader):
+            (out, their_out), (err, their_err) = pipe(), pipe()
+            streams = [Stream(err, writer=writer, prefix=b""), Stream(out, writer=writer, prefix=b"")]
+            for stream in streams:
+                relay.add(stream)
+            is_busy, may_go_on = threading.Event(), threading.Event()
+            relay._call(lambda: (is_busy.set(), may_go_on.wait()))
+            await in_thread(is_busy.wait)
+            os.write(their_out, b"first\n")
+            os.write(their_err, b"second\n")
+            finishing = asyncio.create_task(relay.finish(streams))
+            await asyncio.sleep(0)
+            may_go_on.set()
+            await finishing
+        os.close(their_out)
+        os.close(their_err)
+        assert reader.data == b"first\nsecond\n"
+
+    run(story)
