@@ -103,7 +103,7 @@ def note_waiting(job: Job, now: float) -> Job:
 def _note_loss(job: Job) -> Job:
     """Return the job that knows whether its rounds lack nodes that were lost.
 
-    Rule "Replacement": The growth back-off does not delay nodes that take the places of lost ones. A node that is lost
+    Rule "Lost places": The growth back-off does not delay nodes that take the places of lost ones. A node that is lost
     soon after its own admission leaves no such place.
     Why: The back-off is for nodes that come and go, and the job would run at a part of its size for minutes.
     Checked in tests/daemon/unit/core/rules/test_growth.py.
