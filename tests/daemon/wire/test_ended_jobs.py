@@ -7,12 +7,11 @@ import urllib.request
 
 import pytest
 
-from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import daemon
 from tests.support.in_thread import in_thread
 from tests.support.ports import free_port
 from tests.support.wire.calls import call, status
-from tests.support.wire.ctl import play, started
+from tests.support.wire.ctl import fail, play, started
 
 OWNER, NODE, TEAM = (name * 5 for name in ("owner", "node", "team"))
 
@@ -23,13 +22,6 @@ def tokens(tmp_path, monkeypatch):
     path.write_text(f"owner:node,reader:*:{OWNER}\nnode:node:*:{NODE}\nteam:reader:team-*:{TEAM}\n")
     monkeypatch.setenv("RENDEZVOUSD_TOKEN", OWNER)
     return f"--token-file={path}"
-
-
-async def fail(node, text):
-    await node.hold(pb.FAILED, 0, pb.Failure(exit_code=3, text=text))
-    await node.until(lambda state: state.HasField("ended"))
-    node.state.outcome_seen = node.desired_state.job_uid
-    await node.until(lambda state: state.ended.may_exit)
 
 
 def test_a_job_is_explained_after_a_requeue_and_after_it_has_made_room(tmp_path, tokens, monkeypatch):

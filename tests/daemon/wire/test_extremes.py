@@ -42,6 +42,7 @@ QUICK = (
 FREE = {"seq", "worker_group.failures.text", "worker_group.failures.kind", "leaving.reason", "spec.stop_grace_ms"}
 FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal", "worker_group.failures.preceding"}
 FREE |= {"paths.paths.port"}  # the nodes that receive it check it
+FREE |= {"worker_group.assignment.scripts", "worker_group.assignment.alike_roles"}  # the daemon never reads them
 # People see these, and they decide no more than which worker or option is named.
 CUT = ("progress.", "tally.", "health.", "work.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
 CUT += ("description.",)

@@ -18,13 +18,12 @@ from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotStored
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
-from tests.daemon.wire.test_ended_jobs import fail
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
 from tests.support.etcd import etcd
 from tests.support.in_thread import in_thread
 from tests.support.ports import free_port
-from tests.support.wire.ctl import Rdzvctl, play, started
+from tests.support.wire.ctl import Rdzvctl, fail, play, started
 from tests.support.wire.node import cast
 
 

@@ -195,7 +195,7 @@ def test_the_page_needs_a_token_too(tmp_path: Path) -> None:
         assert [status(path) for path in ("/login", "/api/job", "/metrics")] == [200, 401, 401]
         assert [status(path, "reader") for path in ("/", "/api/job", "/metrics")] == [200, 200, 200]
         assert status("/api/job", "node") == 401
-        assert [status(f"/login?token={SECRETS[name]}") for name in ("reader", "operator")] == [303, 200]
+        assert [status(f"/login?token={SECRETS[name]}") for name in ("reader", "operator")] == [303, 401]
         assert [status(f"/api/job{job}", "other") for job in ("", "?id=train-1", "?id=bob-1")] == [200, 403, 404]
 
         form = {"Content-Type": "application/x-www-form-urlencoded"}

@@ -104,10 +104,11 @@ def test_the_settings_of_a_job():
     names = {"heartbeat": "heartbeat", "short_round": "short-round"}
     pairs = [
         pair
-        for keys, values in re.findall(r"^\| (`[^|]*) \|[^|]*\| ([\d, ]+) \|$", page, re.MULTILINE)
+        for keys, values in re.findall(r"^\| (`[^|*]*) \|[^|]*\| ([\d, ]+) \|$", page, re.MULTILINE)
         for pair in zip(re.findall(r"`(\w+)`", keys), map(float, values.split(", ")), strict=False)
     ]
     assert len(pairs) > 7
+    assert launcher("--rdzv-conf=same_command=1") == launcher()
     timing = Config().timing
     assert dict(pairs)["lease"] == timing.heartbeat_s * timing.lease_intervals
     assert [

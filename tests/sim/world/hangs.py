@@ -9,6 +9,7 @@ from typing import Any
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.limits import TICK_S
 from rdzv.node.agent.model import WorkerGroup
+from rdzv.node.launcher.watch import saves
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rendezvousd.common.model import WorkerEvidence, WorkerGroupPhase
 from tests.sim.world.nodes import current_node
@@ -26,6 +27,13 @@ class Watcher(WorkerWatcher):
         if current_node().training.hangs(group.round_uid) and self._round_uid != group.round_uid:
             self._round_uid = group.round_uid
             self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=True))
+
+
+class Saves(saves.Saves):
+    """No simulated worker writes a checkpoint, so none gets a pipe for its news."""
+
+    def begin_round(self, *, is_guarded: bool) -> None:
+        pass
 
 
 class Collector:
@@ -72,4 +80,4 @@ def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.node.launcher import launcher
 
-    return [(launcher, "WorkerWatcher", Watcher), (launcher, "EvidenceCollector", Collector)]
+    return [(launcher, "WorkerWatcher", Watcher), (launcher, "EvidenceCollector", Collector), (saves, "Saves", Saves)]

@@ -65,7 +65,7 @@ class SshHosts:
     ) -> LauncherProcess:
         """Start a command on the head host, or on another one."""
         env = {"PATH": f"{self.folder}/bin:{RDZVRUN.parent}:{os.environ['PATH']}", **(env or {})}
-        inside = (*self.hosts[on].inside, "env", "--unset=HARNESS_NODE")  # each login has its own
+        inside = (*self.hosts[on].inside, "env", "--unset=HARNESS_NODE", "--unset=XDG_STATE_HOME")  # of each login
         return self._jobs.start(on, *inside, *arguments, env=env, directory=directory or self._jobs.directory)
 
     def processes(self, name: str) -> list[psutil.Process]:

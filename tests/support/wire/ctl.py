@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from rdzv import ctl
+from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import DaemonProcess
 from tests.support.in_thread import in_thread
 from tests.support.wire.node import WAIT_S, WireNode, arrive, cast
@@ -60,3 +61,10 @@ async def started(*nodes: WireNode) -> None:
     """Let the nodes join and run their next round."""
     await arrive(*nodes)
     await asyncio.gather(*(node.assigned() for node in nodes))
+
+
+async def fail(node, text):
+    await node.hold(pb.FAILED, 0, pb.Failure(exit_code=3, text=text))
+    await node.until(lambda state: state.HasField("ended"))
+    node.state.outcome_seen = node.desired_state.job_uid
+    await node.until(lambda state: state.ended.may_exit)

@@ -131,6 +131,7 @@ NAMES = {
 IN_SOURCE = {
     "_dynamo/eval_frame.py": ("_orig_mod", "skip_code"),
     "_inductor/runtime/triton_heuristics.py": ("_inductor", "recheck_autotune_cache", "save_cache_hook"),
+    "_functorch/config.py": ("_functorch",),
     "optim/lr_scheduler.py": ("_step_count",),
     "distributed/algorithms/join.py": ("_enable",),
     "distributed/pipelining/stage.py": ("_inference",),

@@ -24,6 +24,7 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.services import Need
+from rendezvousd.core.census import NO_ENTRY, Census
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
@@ -96,6 +97,10 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
     "Silence": st.just(Silence()),
+    "Entry": st.just(NO_ENTRY),
+    "Census": st.just(Census()),
+    "frozenset[Version]": st.just(frozenset()),
+    "frozenset[tuple[str, str, str]]": st.just(frozenset()),
     "Pairing": st.just(Pairing()),
     "Ring": st.just(Ring()),
     "JobWork": st.just(JobWork()),
@@ -219,6 +224,8 @@ def as_stored(job: Job) -> Job:
             causes=tuple(replace(it, at=NOW + shift_s + (it.at - earliest)) for it in round_.causes),
             outlived="",
             host_seat=0,
+            scripts=(),
+            alike_roles=(),
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:
@@ -281,6 +288,7 @@ def as_stored(job: Job) -> Job:
             command=None,
             host="",
             hosts_daemon=False,
+            is_outside=False,
             inherited=True,
             state_at=NOW,
         )

@@ -3,6 +3,7 @@
 import inspect
 import math
 import sys
+import tempfile
 import threading
 from collections import Counter
 
@@ -37,6 +38,16 @@ COUNTED = 10  # this step and its neighbours
 CALLS_MAX = 20
 
 
+@pytest.fixture
+def page(monkeypatch):
+    """It is where a launcher puts it, because a mapped file in the working directory would turn the rescue off."""
+    with tempfile.NamedTemporaryFile(dir="/dev/shm") as file:
+        file.truncate(layout.BYTES)
+        opened = mine.Page(file.name)
+        monkeypatch.setattr(mine, "page", lambda: opened)
+        yield opened
+
+
 def calls_in_step(job, train, script):
     """Return the functions of ours that one counted step calls."""
     found = Counter()
@@ -54,10 +65,7 @@ def calls_in_step(job, train, script):
 
 @each_driver
 @pytest.mark.parametrize("tensors", [1, 290])
-def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, tmp_path, train, tensors):
-    (page := tmp_path / "page").write_bytes(bytes(layout.BYTES))
-    opened = mine.Page(str(page))
-    monkeypatch.setattr(mine, "page", lambda: opened)
+def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, page, train, tensors):
     monkeypatch.setattr(reporting, "_reporter", reporting._Reporter())
     monkeypatch.setattr(stopping, "_state", stopping._State())
     monkeypatch.setattr(loader_private._hooks(), "fetches", [])  # another test may have left a trainer open
@@ -74,10 +82,7 @@ def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, 
     assert found.total() <= CALLS_MAX, "\n".join(found.elements())
 
 
-def test_an_update_counts_once_with_the_hooks_of_the_launcher(job, monkeypatch, tmp_path, request):
-    (page := tmp_path / "page").write_bytes(bytes(layout.BYTES))
-    opened = mine.Page(str(page))
-    monkeypatch.setattr(mine, "page", lambda: opened)
+def test_an_update_counts_once_with_the_hooks_of_the_launcher(job, monkeypatch, page, request):
     module = sys.modules[torch.optim.Optimizer.__module__]
     monkeypatch.setattr(module, "rdzv_handles", {}, raising=False)
     for kind, _, target in (hook.partition("=") for hook in RESCUE_HOOKS):
@@ -88,7 +93,7 @@ def test_an_update_counts_once_with_the_hooks_of_the_launcher(job, monkeypatch, 
     found = calls_in_step(job, loop, Script(("begin", COUNTED + 1)))
     assert len(module.rdzv_handles) == 2
     assert not found["bare/hooks.py:at_step"]
-    assert opened.words[layout.Word.UPDATES] == COUNTED + 1
+    assert page.words[layout.Word.UPDATES] == COUNTED + 1
 
 
 def test_a_batch_that_only_accumulates_makes_few_calls_too(job):

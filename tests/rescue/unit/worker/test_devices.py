@@ -59,7 +59,7 @@ def test_the_random_state_of_a_device_is_read_once_the_script_uses_it(monkeypatc
 def test_a_random_state_that_a_plugin_does_not_offer_is_named(monkeypatch, caplog):
     monkeypatch.setattr(torch, "hpu", SimpleNamespace(is_available=lambda: True), raising=False)
     weights = [SimpleNamespace(device=torch.device(kind)) for kind in ("cpu", "hpu")]
-    check = ResumeCheck(None, None, is_loop=True)
+    check = ResumeCheck(None, None)
     check.name_unread_generators(SimpleNamespace(parameters=lambda: weights))
     check.left_out.print_new([RankRow(left_out=check.left_out.stored()).stored()])
     assert "rdzv: the random state of hpu (torch cannot read it) is not carried" in caplog.text
