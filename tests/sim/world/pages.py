@@ -8,11 +8,11 @@ from typing import Any
 
 from rdzv.api import stopping
 from rdzv.node.launcher.watch import pages, watcher
-from rdzv.page.layout import Word
+from rdzv.page.layout import BYTES, Word
 from rendezvousd.common.model import Progress
 from tests.sim.world.nodes import current_node
 
-WORDS = max(Word) + 1
+WORDS = BYTES // 8
 
 
 class SimRecorder:
