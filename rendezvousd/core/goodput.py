@@ -77,7 +77,8 @@ def follow(ledger: Ledger, job: Job, by_state: Spent) -> Ledger:
     """Return the ledger after a change of the job."""
     last, running = ledger.round, job.running if job.ending is None else None
     if last is not None and running is not None and running.uid == last.uid:
-        return ledger
+        # A restarted daemon has no running round until the nodes have returned it.
+        return ledger if last.during is None else replace(ledger, round=replace(last, during=None))
     if last is not None and last.during is None:
         succeeded = job.ending is not None and job.ending.outcome is Outcome.SUCCEEDED
         ledger = replace(ledger, round=replace(last, during=_during(last, by_state), succeeded=succeeded))

@@ -291,6 +291,15 @@ def test_a_daemon_without_the_history_shows_the_shares_of_the_round(new_job):
     assert job.shown() == pytest.approx({Activity.TRAINING: 100, Activity.IN_PHASES: 100}, abs=2)
 
 
+def test_a_round_that_a_restarted_daemon_learns_again_goes_on_as_training(new_job):
+    job = new_job()
+    job.steps(1, 100)
+    for known in (replace(job.sim.job, round=None), job.sim.job):
+        job.sim.history.record(None, known, [])
+    job.steps(101, 300)
+    assert job.shown()[Activity.TRAINING] == pytest.approx(300, abs=2)
+
+
 def test_the_training_of_an_old_history_stays_training(new_job):
     job = new_job()
     job.spend(Activity.TRAINING, 500)
