@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,12 +11,14 @@ from rendezvousd.common import notices
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, Event
 from rendezvousd.common.trainings import how_to_continue
-from rendezvousd.common.vitals import Alert
+from rendezvousd.common.vitals import BAD_NODE, Alert
 from rendezvousd.core.history import JobEventKind
 from rendezvousd.core.model import CauseKind, Job
-from rendezvousd.core.rules import notifier, trainings
+from rendezvousd.core.rules import notifier, recurring, trainings
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
+
+HOLD_S = 600.0  # that the message about a suspect waits, if bad data may explain its failures
 
 
 @dataclass(slots=True)
@@ -23,6 +26,7 @@ class _Known:
     seen: notices.Seen = field(default_factory=notices.Seen)
     outage_began_s: float | None = None  # of the last outage that has had its message
     recorded: list[Recorded] = field(default_factory=list)  # since the last change
+    held: Event | None = None  # about such a suspect
 
 
 class JobNotices:
@@ -58,8 +62,23 @@ class JobNotices:
         self._known.pop(job.uid, None)
 
     def _follow(self, job: Job) -> None:
-        for event in self._find(job, self._of(job)):
-            self._put(job.run_id, event)
+        known = self._of(job)
+        suspects = (case.verdict.machine for case in job.hosts.cases)
+        if known.held is not None and set(known.held.hosts).isdisjoint(suspects):
+            known.held = None
+        for event in self._find(job, known):
+            self._release(job.run_id, known, known.held)  # messages keep their order
+            if event.alert == BAD_NODE and job.ending is None and recurring.may_clear(job.work.streak, event.hosts):
+                known.held = event
+                asyncio.get_running_loop().call_later(HOLD_S, self._release, job.run_id, known, event)
+            else:
+                self._put(job.run_id, event)
+
+    def _release(self, run_id: str, known: _Known, event: Event | None) -> None:
+        """Send this event if it is still held."""
+        if event is not None and event is known.held:
+            known.held = None
+            self._put(run_id, event)
 
     def _find(self, job: Job, known: _Known) -> list[Event]:
         happened = [recorded.event for recorded in known.recorded]

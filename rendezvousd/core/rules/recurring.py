@@ -70,6 +70,15 @@ def of_round(sightings: tuple[Sighting, ...], number: int) -> Sighting | None:
     return last if last is not None and last.last_round == number and len(last.hosts) > 1 else None
 
 
+def may_clear(streak: Streak, machines: tuple[str, ...]) -> bool:
+    """Return whether the last broken round has repeated an error at one step, so far only on one of these machines.
+    The next host that runs this step shows whether the data is the cause."""
+    last = streak.sightings[-1] if streak.sightings else None
+    if last is None or last.last_round != streak.round or last.count < 2 or len(last.hosts) > 1:
+        return False
+    return any((machine or name) in machines for name, machine in last.hosts)
+
+
 def excuse(ledger: Ledger, sighting: Sighting) -> tuple[Ledger, dict[Host, str]]:
     """Return the ledger without the faults that this error has caused, and the hosts that it clears."""
     hosts = {Host(name, machine) for name, machine in sighting.hosts}

@@ -1,11 +1,16 @@
 """An error of the script that comes at one step on two hosts blames neither (Bad data)."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.app import job_notices
 from rendezvousd.core.findings import findings_of, with_findings
 from rendezvousd.core.rules import recurring
 from rendezvousd.core.work import JobWork
+from rendezvousd.engine.history import History
 from tests.daemon.sim.outage_job import OutageJob
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "t.py", line 9\n'
@@ -51,3 +56,41 @@ def test_errors_of_a_gpu_or_the_network_and_at_other_steps_still_count(error, st
     job = last_rank_fails(error, step_of_round)
     assert "the same error" not in job.job.ending.cause.text
     assert job.job.hosts.faults
+
+
+@pytest.mark.parametrize(
+    ("next_round", "at_once", "later"),
+    [("fails", [], []), ("trains", [], ["bad-node"]), ("loses a node", ["bad-node", "lost-host"], [])],
+)
+def test_the_daemon_holds_its_message_about_a_suspect_that_bad_data_may_clear(monkeypatch, next_round, at_once, later):
+    monkeypatch.setattr(job_notices, "HOLD_S", 0)
+    job = OutageJob("abc", (1, 3), restarts=9, steps=10**6, rescue=False)
+    history, sent, last = History(), [], None
+    engine = SimpleNamespace(history=history, on_change=[], on_forget=[], job_entries={}, now=lambda: job.now)
+    job_notices.JobNotices(engine, lambda _, event: sent.append(event.alert or event.kind))
+
+    def follow():
+        nonlocal last
+        engine.job_entries["run"] = SimpleNamespace(job=job.job)
+        history.record(last, job.job, [])
+        last = job.job
+        engine.on_change[0](job.job)
+
+    def fail_at_the_step(name):
+        job.saved = job.furthest = 0  # the script has no checkpoint
+        job.fail(name, CORRUPT, 24)
+        follow()
+
+    async def scene():
+        while not job.job or not job.job.hosts.cases:
+            fail_at_the_step("c")
+        if next_round == "fails":
+            fail_at_the_step("b")
+        elif next_round == "loses a node":
+            job.lose("a")
+            follow()
+        assert sent == at_once
+        await asyncio.sleep(0.01)
+        assert sent == at_once + later
+
+    asyncio.run(scene())
