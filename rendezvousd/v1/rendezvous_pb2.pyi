@@ -2816,6 +2816,7 @@ class Failure(google.protobuf.message.Message):
     "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
+    "in-doubt": it lives, and neither its rescue nor a start without it gives the right result, so the job ends with 92.
     "probed": it lives, and has made the one update of a probe; see Verdict.
     "mistake": the command line of a service is wrong, so the job ends with 2.
     "unready": the workers were not started, because a service was not ready within --start-timeout.
