@@ -24,6 +24,7 @@ SEED = "If the script draws without a seed on purpose, --rescue-inexact trains o
 OWN_VERSION = "Give each version of that file its own name, or keep its content in a variable"
 IN_VARIABLE = "Keep the rows that the script needs in a variable. --rescue-inexact would train on"
 SAME_NAME = "Give the file a fixed name, and make its folder before the training"
+SHARED_FOLDER = "Write it to storage that outlives the host. --rescue-inexact would train on without it"
 SAME_FOLDER = "Give the script the same output folder in each start"
 OWN_CHECKPOINTS = "Rely on the trainer's own checkpoints, and report this as a bug of rendezvousd"
 
@@ -35,6 +36,7 @@ class Doubt(Enum):
     SPLIT = "split"
     POSITION = "position"
     LOST_FILE = "lost file"
+    LOST_FOLDER = "lost folder"
     EARLY_READ = "early read"  # by a repeated step
     LATE_READ = "late read"  # after those, so the script's checkpoints have moved on too
     REPEATED_ROWS = "repeated rows"  # each restart adds more of them
@@ -88,6 +90,7 @@ class Facts:
     read_repeated: str = ""  # a log to which the repeated steps have appended their rows twice
     renamed: Compared = field(default_factory=Compared)  # a file of the training, and the name that the set-up gives it
     uncopied: str = ""  # why a new output folder lacks files of the training
+    gone: str = ""  # a file of the training whose folder has vanished, as with the disk of a host
     other_subset: str = ""  # the variable of one with other members, in a script that has loaded no checkpoint
     difference: str = ""  # a sentence about a repeated step, or about its data
     has_ended: bool = False  # the training had finished, and only repeats its last steps
@@ -137,6 +140,8 @@ def _about_losses(facts: Facts) -> Reason | None:
         return lost(cause, SAME_NAME, facts.renamed.saved)
     if facts.uncopied:
         return lost(f"the new output folder lacks files of the training: {facts.uncopied}", SAME_FOLDER)
+    if file := facts.gone:
+        return Reason(Doubt.LOST_FOLDER, f"the training has written {file}, whose folder is gone", SHARED_FOLDER, file)
     return None
 
 

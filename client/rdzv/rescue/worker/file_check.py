@@ -13,7 +13,7 @@ from rdzv.rescue.worker import contract, folder_change, launcher_link
 from rdzv.rescue.worker.contract import Compared, Facts
 from rdzv.rescue.worker.formats import dated_folders, shared_paths
 from rdzv.rescue.worker.identity import loop_items
-from rdzv.rescue.worker.process import file_events, file_names, new_folder, set_up, watch
+from rdzv.rescue.worker.process import file_events, file_names, new_folder, set_up
 from rdzv.rescue.worker.process.file_events import Event, real_path
 from rdzv.rescue.worker.process.later_files import Suspects
 from rdzv.rescue.worker.process.new_folder import Move
@@ -27,7 +27,6 @@ from rdzv.state.exchange import Exchange
 
 SENT_MAX = 256  # of the newest paths of each kind, which rank 0 gets from each other rank
 UNCHECKED = "an earlier release has saved this step, so the script's files are not checked"
-LOST = "the training has written {} before its saved step, and the folder of that file was gone"
 
 
 class _OfRank(NamedTuple):
@@ -36,6 +35,7 @@ class _OfRank(NamedTuple):
     changed: list[str]  # by its set-up
     moves: list[Move]
     made: list[Move]  # those to a folder that its set-up has made
+    new: list[str]  # folders that did not exist before its set-up. Any rank of a host may be the first to make one
     replaced: dict[str, int]  # see `Suspects` for these four
     added: dict[str, int]
     emptied: list[str]
@@ -82,10 +82,11 @@ class FileCheck:
         own = self._files.later.resume(saved.step, self._saved, self._relocated)
         if saved.is_final:  # a trainer repeats nothing then
             own = own._replace(replaced={}, added={})
-        self._moves, suspects = self._agree(setup, own)
+        self._moves, suspects, new = self._agree(setup, own)
         targets = new_folder.targets_of(self._saved, self._moves)
-        if lost := contract.first_changed(set(self._whole()) - targets.keys(), set_up.of_process.new_folders):
-            watch.print_once(self._folder, LOST.format(shown(lost)))
+        gone = {*new, *(move.old for move in self._moves if not os.path.isdir(move.old))}
+        lost = (file for file in self._whole() if contract.first_changed([file], gone))
+        self._require(Facts(gone=shown(next((it for it in lost if not os.path.lexists(targets.get(it, it))), ""))))
         self._saved = {targets.get(path, path): written for path, written in self._saved.items()}
         self._files.written.begin(self._saved)
         later_files = self._files.later
@@ -166,8 +167,8 @@ class FileCheck:
         found = sorted(new_folder.moves_between(self._head, self._files.written.head))
         return found, [move for move in found if move.new in made]
 
-    def _agree(self, setup: Setup, suspects: Suspects) -> tuple[list[Move], Suspects]:
-        """Let rank 0 compare the paths of all ranks, and copy. Return the folders with copies, and all suspects."""
+    def _agree(self, setup: Setup, suspects: Suspects) -> tuple[list[Move], Suspects, set[str]]:
+        """Let rank 0 compare the paths of all ranks, and copy. Return the moves, all suspects and the new folders."""
         rows: list[_OfRank] = []
 
         def collect(of_ranks: list[Any]) -> list[None]:
@@ -176,9 +177,10 @@ class FileCheck:
 
         ranks = Exchange()
         own_moves, made = self._moves_of_rank(setup)
-        logs = [path for path, it in self._saved.items() if it.log_bytes is not None and not it.is_of_logger]
+        logs = _newest(path for path, it in self._saved.items() if it.log_bytes is not None and not it.is_of_logger)
         own_files = [path for path in self._whole() if path not in self._files.of_set_up]  # the others are checked
-        own = _OfRank(_newest(own_files), _newest(logs), _newest(self._files.of_set_up), own_moves, made, *suspects[:])
+        new = sorted(set_up.of_process.new_folders)[:SENT_MAX]
+        own = _OfRank(_newest(own_files), logs, _newest(self._files.of_set_up), own_moves, made, new, *suspects[:])
         ranks.judged(own, collect)
         files = sorted({file for row in rows for file in row.files}.union(own_files if exchange.rank() == 0 else ()))
         logs = sorted({log for row in rows for log in row.logs})
@@ -210,8 +212,9 @@ class FileCheck:
             emptied=_newest({*brought.shortened, *moved_logs.values(), *emptied}),
             repeated=_newest(repeated - moved_logs.keys()),
         )
-        moved, shared = ranks.of_rank_0((brought.moves, of_all[:]))
-        return [Move(*move) for move in moved], Suspects(*shared)
+        new = sorted({folder for row in rows for folder in row.new})[:SENT_MAX]
+        moved, shared, new = ranks.of_rank_0((brought.moves, of_all[:], new))
+        return [Move(*move) for move in moved], Suspects(*shared), {*new, *set_up.of_process.new_folders}
 
     def _name_old_folder(self, setup: Setup, found: Sequence[Move]) -> None:
         """Name an output folder from which nothing could be copied, for a step without a record of its files."""

@@ -39,6 +39,7 @@ class ResumeCheck:
         self._resumption = resumption
         self._processes = processes
         self.changed = inputs.Changed()  # since the last round
+        self.samples = ""  # a digest of a trainer's data, on rank 0
 
     def begin(self, ranks: Exchange) -> None:
         """Find the records of the steps that this round repeats. All ranks call this."""
@@ -57,6 +58,9 @@ class ResumeCheck:
             self.left_out.resume(saved.row.left_out or {}, of_all)
             if stale_value := self._resumption.chosen.stale_value:
                 self.left_out.note({stale_value: LeftOut("its first change was found too late")})
+            is_asked = self._resumption.has_checkpoint or self._resumption.chosen.is_changed
+            if self.changed.samples and not ranks.any(is_asked or bool(earlier)):  # a planned stop leaves no record
+                self._resumption.doubt(f"since the last round, {self.changed.samples}")
             if not earlier and not saved.is_final:
                 launcher_link.not_checked(
                     "the job has another size" if saved.size != size else "the next step has no record to compare with"
@@ -68,9 +72,9 @@ class ResumeCheck:
 
         `stop`: the end of a loop's range. A later job may have other lengths, and a checkpoint may shorten them.
         """
-        changed = inputs.compare(record, lengths, stop)
+        changed = inputs.compare(record, lengths, stop, self.samples)
         if (saved := self._resumption.step) is None:
-            changed = changed._replace(data="")
+            changed = changed._replace(data="", samples="")
         else:
             self.changed = inputs.Changed(*ranks.of_rank_0(tuple(changed)))
             if self.changed.data and saved.is_of_this_job and not self._resumption.has_checkpoint:

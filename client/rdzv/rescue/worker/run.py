@@ -209,6 +209,7 @@ class Run:
         self.record = Record(chosen.folder, chosen.record)
         if self.record.is_kept:
             self.data_lengths = fingerprints.lengths_of(description.data)
+            self.resume_check.samples = fingerprints.of_samples(description.data)
         self.record.update()  # the mover repeats a write that has failed
         reporting.note_unsaved_steps(0 if self.resumed is None else self.resumed.unsaved_steps)
         has_its_size = self.resumption.has_same_size  # or the batches are others

@@ -54,6 +54,7 @@ def test_the_decision(facts, steps_aside):
         (Facts(other_subset="held_out"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
         (Facts(difference="the batch", has_ended=True), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "STEPS_ASIDE"),
         (Facts(changed_by_set_up="best.pt"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "STEPS_ASIDE"),
+        (Facts(gone="best.pt"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
         (Facts(read_too_new="sum.pt"), "STEPS_ASIDE", "STEPS_ASIDE", "ENDS_AGAIN", "TRAINS_ON"),
         (Facts(read_emptied="rows.csv"), "STEPS_ASIDE", "ENDS_LATE", "ENDS_AGAIN", "TRAINS_ON"),
         (Facts(read_repeated="rows.csv"), "ENDS_LATE", "ENDS_LATE", "ENDS_LATE", "TRAINS_ON"),

@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import shutil
 import tempfile
 from itertools import count, islice
 from pathlib import Path
@@ -20,6 +21,7 @@ from rdzv.rescue.storage.places import nearby
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.identity import loop_items
 from rdzv.rescue.worker.process import openers
+from tests.rescue.unit.worker import gaps
 from tests.rescue.unit.worker.gaps import each_driver, lightning, loop, resumed_steps, trainer
 from tests.rescue.unit.worker.loop_job import Notes, Script
 
@@ -372,6 +374,67 @@ def test_a_split_of_any_kind_steps_aside_also_without_a_record_of_the_step(job):
     job.fail(run, Script(("begin", 8)))
     os.ftruncate(job.records, 0)
     assert "step 5 on rank 0 has another batch" in job.steps_aside(run, Script())
+
+
+@pytest.mark.parametrize("train", [trainer, lightning])
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [(7, 8, False), (7, 7, True), ("/tmp/job-1/a.png", "/tmp/job-2/a.png", True), ("/tmp/a.png", "/tmp/b.png", False)],
+)
+def test_other_samples_need_no_record_of_a_step(job, monkeypatch, caplog, train, first, second, is_same):
+    class Rows(torch.utils.data.Dataset):
+        def __init__(self):
+            self.rows = rows
+            self.sources = [source] * len(rows)
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            return self.rows[index]
+
+    rows = gaps.rows()
+    monkeypatch.setattr(gaps, "rows", Rows)
+    source = first
+    job.fail(train, Script(("begin", 18)))
+    os.ftruncate(job.records, 0)
+    source = second
+    if is_same:
+        assert (as_script(train).state.step, resumed_steps(caplog)) == (40, [14])
+    else:
+        assert job.steps_aside(train, Script()) == "since the last round, the data has other samples"
+
+
+def in_a_folder(train, name):
+    def run(script):
+        folder = Path(name())
+        exec("folder.mkdir(parents=True, exist_ok=True)", {"__name__": "__main__", "folder": folder})
+
+        def save(script):
+            if script.state.step in (3, 16):
+                (folder / "3.npy").unlink(missing_ok=True)
+                np.save(folder / f"{script.state.step}.npy", 1)
+
+        train(script, save)
+
+    return run
+
+
+@each_driver
+@pytest.mark.parametrize("second", ["runs/1", "runs/2"])
+def test_a_folder_that_is_gone_steps_aside(job, train, second):
+    run = in_a_folder(train, iter(["runs/1", second]).__next__)
+    job.fail(run, Script(("begin", 15)))
+    shutil.rmtree("runs")
+    job.restart()  # the removal is no part of the set-up
+    assert job.steps_aside(run, Script()) == "the training has written runs/1/3.npy, whose folder is gone"
+
+
+@pytest.mark.parametrize("second", ["runs/1", "runs/2"])
+def test_a_file_that_a_later_step_has_removed_is_no_loss(job, caplog, second):
+    run = in_a_folder(loop, iter(["runs/1", second]).__next__)
+    job.fail(run, Script(("begin", 18)))
+    assert (as_script(run).state.step, resumed_steps(caplog)) == (40, [14])
 
 
 def plainly(run, monkeypatch):

@@ -1,4 +1,4 @@
-"""Note the user's modules and the length of the data in each round, and name those that the next one finds changed."""
+"""Note the user's modules and data in each round, and name those that the next one finds changed."""
 
 from __future__ import annotations
 
@@ -24,26 +24,31 @@ class Changed(NamedTuple):
     """Each text is a sentence without its full stop, or empty."""
 
     code: str = ""
-    data: str = ""
+    data: str = ""  # about its length
+    samples: str = ""  # about its content, if it has the same length
 
 
-def compare(record: Record, lengths: Mapping[str, int], stop: int | None = None) -> Changed:
+def compare(record: Record, lengths: Mapping[str, int], stop: int | None = None, samples: str = "") -> Changed:
     """Record the inputs of this round, and return how they differ from the last one's. Only rank 0 finds anything.
 
     `lengths`: the samples of each data set. A rank may have its own part, so they count only at the same size.
+    So does `samples`, their digest.
     """
     if not record.is_kept:
         return Changed()
     old = record.fields.get("inputs", {})
     digests = _digests()
-    record.update(inputs={"modules": digests, "lengths": dict(lengths), "stop": stop, "size": exchange.size()})
+    of_data = {"lengths": dict(lengths), "stop": stop, "samples": samples}
+    record.update(inputs={"modules": digests, "size": exchange.size(), **of_data})
     modules = ["the script" if name == SCRIPT else f"`{name}`" for name in _others(old.get("modules", {}), digests)]
     before = old["lengths"] if old.get("size") == exchange.size() else {}
     counts = dict.fromkeys(f"{lengths[name]} samples instead of {before[name]}" for name in _others(before, lengths))
     data = f"the data has {listed(list(counts))}" if counts else ""
     if old.get("size") == exchange.size() and None not in (stop, old.get("stop")) and stop != old["stop"]:
         data = data or f"the loop's range ends at {stop} instead of {old['stop']}"
-    return Changed(code=f"the code of {listed(modules)} has changed" if modules else "", data=data)
+    code = f"the code of {listed(modules)} has changed" if modules else ""
+    has_other_samples = bool(before) and not data and old.get("samples", samples) != samples
+    return Changed(code, data, "the data has other samples" if has_other_samples else "")
 
 
 def _others(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

@@ -7,7 +7,7 @@ import dataclasses
 import hashlib
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -150,6 +150,13 @@ def of_data(data: object) -> dict[str, str]:
     return {"data": digest(found)} if found else {}
 
 
+def of_samples(data: object) -> str:
+    """Return a digest like that of `of_data`, but without folders. Each job may have its own copy of the files."""
+    with suppress(Exception):  # as there
+        return digest(re.sub(r"/[\w./-]+/", "/", repr([_outline(it, DEPTH, repr) for it in _data_sets(data)])))
+    return ""
+
+
 def lengths_of(data: object) -> dict[str, int]:
     """Return the samples of each data set that `of_data` finds, by its number. -1: it has no length."""
     with suppress(Exception):  # as there
@@ -179,11 +186,11 @@ def _length(value: Any) -> int:
     return -1
 
 
-def _outline(data: Any, depth: int) -> Any:
+def _outline(data: Any, depth: int, of_rows: Callable[[Any], object] = values.digest) -> Any:
     length, package = _length(data), type(data).__module__.partition(".")[0]
     rows = sorted({(length - 1) * at // (ROWS - 1) for at in range(ROWS)}) if length > 0 else []
     if isinstance(data, list | tuple | range) or (package in ("numpy", "torch") and not isinstance(data, Dataset)):
-        return length, values.digest([outline(data[at]) for at in rows])
+        return length, of_rows([outline(data[at]) for at in rows])
     if package == "pandas":
         return length, data.iloc[rows].to_csv()
     if package == "datasets" and rows:  # this format has the stored values, without the script's transform
@@ -191,4 +198,4 @@ def _outline(data: Any, depth: int) -> Any:
     members = [it for _, it in sorted(getattr(data, "__dict__", {}).items())] if depth else []
     members += [it for member in members if isinstance(member, list | tuple) and len(member) <= ROWS for it in member]
     parts = [it for it in members if isinstance(it, Dataset) or (length > 0 and _is_data(it) and _length(it) == length)]
-    return length, [_outline(it, depth - 1) for it in parts]
+    return length, [_outline(it, depth - 1, of_rows) for it in parts]

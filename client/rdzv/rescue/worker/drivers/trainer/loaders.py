@@ -138,7 +138,6 @@ class TrainerLoaders:
         if self._data is not None:
             self._data.close()
         self._data = None
-        self._repair = None
 
 
 def start_workers(loaders: Iterable[Any]) -> None:
