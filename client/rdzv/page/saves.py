@@ -1,15 +1,19 @@
 """Notify the launcher of this worker's saves and loads, and pause where it is about to stop the worker.
 
 The news are lines of JSON in a named pipe beside the page, so any thread and any forked child can send them. A send
-never waits: if the pipe is full, the line is lost. rdzv.api.checkpoints.observer finds the news, and
+never waits: if the pipe is full, the line is lost. A part of the pipe is reserved for the lines that must arrive, such
+as the end of a call that the launcher knows. rdzv.api.checkpoints.observer finds the news, and
 rdzv.node.launcher.watch.saves reads them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
+import sys
+import termios
 import time
 from collections.abc import Callable
 
@@ -19,35 +23,44 @@ from rdzv.page.mine import Page
 LINE_BYTES = 4096  # a longer write to a pipe could mix with another one
 PAUSE_S = 5.0  # at most. The stop comes within milliseconds, or has been put off
 NAP_S = 0.002
+RESERVED = 0.25  # of the pipe
 
 
-def send(page: Page, kind: str, **fields: object) -> None:
-    """Send one piece of news. rdzv.node.agent.save_watch has the kinds and the fields."""
+def send(page: Page, kind: str, *, must_arrive: bool = False, **fields: object) -> bool:
+    """Send one piece of news, and return whether it was sent. rdzv.node.agent.save_watch has the kinds and fields."""
     line = json.dumps({"kind": kind, "mark": mark_of(page.words), **fields}).encode() + b"\n"
     if len(line) > LINE_BYTES:
-        return
+        return False
     with contextlib.suppress(OSError):
         # The script may close descriptors that it does not know. With a reader of our own, there is no SIGPIPE.
         fd = os.open(page.path + NEWS, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            os.write(fd, line)
+            return (must_arrive or _has_room(fd)) and os.write(fd, line) > 0
         finally:
             os.close(fd)
+    return False
 
 
-def begin(page: Page, call: str, **fields: object) -> None:
-    """Announce a call that writes. It waits while the launcher is about to signal this worker.
+def _has_room(fd: int) -> bool:
+    unread_bytes = int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
+    return not unread_bytes or unread_bytes < (1 - RESERVED) * fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+
+
+def begin(page: Page, call: str, **fields: object) -> bool:
+    """Announce a call that writes, and return whether that was sent. It waits while the launcher is about to signal
+    this worker.
 
     A worker sends first, and then reads the gate. The launcher closes the gate first, and then reads the news. So at
     least one of them sees the other.
     """
     words = page.words
     words[Word.HAS_WRITTEN] = 1
-    send(page, "begin", call=call, step=words[Word.STEP], **fields)
-    if words[Word.SAVE_GATE]:
-        send(page, "cancel", call=call)
-        _pause(lambda: bool(words[Word.SAVE_GATE]))
-        send(page, "begin", call=call, step=words[Word.STEP], **fields)
+    is_sent = send(page, "begin", must_arrive=False, call=call, step=words[Word.STEP], **fields)
+    if not words[Word.SAVE_GATE]:
+        return is_sent
+    send(page, "cancel", must_arrive=is_sent, call=call)
+    _pause(lambda: bool(words[Word.SAVE_GATE]))
+    return send(page, "begin", must_arrive=False, call=call, step=words[Word.STEP], **fields)
 
 
 def after_step(page: Page) -> None:

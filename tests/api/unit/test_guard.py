@@ -25,7 +25,7 @@ class Refused(Exception):
 
 @pytest.fixture(autouse=True)
 def guarded(tmp_path, monkeypatch):
-    def send(_page, kind, path):
+    def send(_page, kind, path, **_):
         if kind == "replaces":
             raise Refused(os.path.basename(path))
 

@@ -50,7 +50,7 @@ class _Guard:
         for real, named in self.paths.items():
             is_affected = _is_within(real, path) or (_is_within(path, real) and not _NO_STATE.search(path))
             if is_affected and os.path.exists(real):
-                saves.send(self.page, "replaces", path=named)
+                saves.send(self.page, "replaces", must_arrive=True, path=named)
                 while self.page.words[Word.GUARD]:
                     time.sleep(NAP_S)
                 return
@@ -61,7 +61,7 @@ class _Guard:
             found, series = os.stat(path), without_counters(path)
             is_part = not _NO_STATE.search(path) and any(_is_within(series, known) for known in self._series)
             if is_part or (found.st_dev, found.st_ino) in self._inodes:
-                saves.send(self.page, "opened", path=path)
+                saves.send(self.page, "opened", must_arrive=True, path=path)
                 self.paths = {}
 
 

@@ -49,14 +49,15 @@ class _Save:
         self._call = f"{os.getpid()}.{next(_numbers)}"
         guard.before_change(path)
         is_async = is_async or threading.current_thread() is not threading.main_thread()
-        saves.begin(page, self._call, path=path, is_sharded=is_sharded, is_async=is_async)
+        self._is_known = saves.begin(page, self._call, path=path, is_sharded=is_sharded, is_async=is_async)
 
     def end(self, error: BaseException | None = None) -> None:
         if error is not None:
-            saves.send(self._page, "failed", call=self._call, path=self._path, lack=_lack(self._path, error))
+            lack = _lack(self._path, error)
+            saves.send(self._page, "failed", must_arrive=self._is_known, call=self._call, path=self._path, lack=lack)
             return
         inodes = _inode(self._path), _inode(os.path.dirname(self._path))
-        saves.send(self._page, "end", call=self._call, inodes=inodes)
+        saves.send(self._page, "end", must_arrive=self._is_known, call=self._call, inodes=inodes)
 
 
 class _Load:

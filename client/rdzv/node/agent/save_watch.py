@@ -7,6 +7,7 @@ replaced. It counts only while it moves, because it may wait for a peer that is 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -38,6 +39,11 @@ class News(Struct, frozen=True, kw_only=True):
     lack: int = 0  # ENOSPC or EDQUOT
     error: str = ""
     may_pass: bool = False  # the error of a load
+
+    @property
+    def pid(self) -> str:
+        """Return the process that makes this call, as it sees itself."""
+        return self.call.partition(".")[0]
 
 
 class Save(Struct, frozen=True, kw_only=True):
@@ -75,6 +81,11 @@ class SaveWatch:
             self.current = replace(save, files=(*save.files, file)[-FILES_MAX:], ended_at=now)
             self.is_unfinished = True
             self._moved_at = now
+
+    def forget(self, calls: Iterable[News]) -> None:
+        """Drop calls whose end will never come."""
+        for call in calls:
+            self.calls.pop(call.call, None)
 
     def update(self, now: float, *, mark: int, written_bytes: int, waits_for_disk: bool, is_alive: bool) -> None:
         """Note what the worker has done. Read `mark` before the news, so that no call before that step is missing."""

@@ -8,6 +8,7 @@ import errno
 import io
 import itertools
 import os
+import subprocess
 import threading
 from functools import partial
 
@@ -19,7 +20,9 @@ from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.watch import saves as launcher_saves
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.saves import Saves
-from rdzv.page.layout import PATH, Word
+from rdzv.page import mine
+from rdzv.page.layout import COUNTED, PATH, Word
+from rdzv.page.saves import send
 from tests.node.unit.agent.agent_node import AgentSim
 
 RESUMES = ["--checkpoint-dir=out", "--resume-args=--resume 'a {}'"]
@@ -86,6 +89,40 @@ def test_a_stop_comes_between_two_of_endless_files(pages, tmp_path, monkeypatch,
             is_over.set()
             pages.of_workers[0].words[Word.SAVE_GATE] = 0
             thread.join()
+
+    asyncio.run(main())
+
+
+def test_a_child_that_dies_in_its_save_delays_no_stop(pages):
+    async def main(child):
+        with watching(pages) as (saves, node):
+            send(mine.open_page(), "begin", call=f"{child.pid}.0")
+            for _ in range(2):
+                saves.poll()
+                assert node.agent.is_saving
+            child.communicate()
+            saves.poll()
+            assert not node.agent.is_saving
+            assert not pages.any_has(Word.SAVING)
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        asyncio.run(main(child))
+
+
+def test_the_end_of_a_save_arrives_through_a_full_pipe(pages, tmp_path):
+    class Flood:
+        def __reduce__(self):
+            while send(mine.open_page(), "step"):
+                pass
+            return int, ()
+
+    async def main():
+        with watching(pages) as (saves, _):
+            torch.save(Flood(), tmp_path / "cache.pt")
+            saves.poll()
+            pages.of_workers[0].words[COUNTED + Word.COUNT] += 1
+            saves.poll()
+            assert not pages.any_has(Word.SAVING)
 
     asyncio.run(main())
 

@@ -162,8 +162,10 @@ class Saves:
             return
         now = self._loop.time()
         marks = {local_rank: mark_of(worker.page.words) for local_rank, worker in self._workers.items()}
-        for worker in self._workers.values():
-            self._read(worker)
+        for local_rank, worker in self._workers.items():
+            lost = [call for call in worker.watch.calls.values() if self._is_of_dead_child(call, local_rank)]
+            self._read(worker)  # only now, so that an end that was sent is not missed
+            worker.watch.forget(lost)
         pids = self._pids() if any(worker.watch.is_active for worker in self._workers.values()) else {}
         for local_rank, worker in self._workers.items():
             if worker.watch.is_active:
@@ -200,6 +202,13 @@ class Saves:
                 self._apply(facts.Alerted(SAVE_FAILED, load_faults.of_full_disk(news, self._options.node_name)))
         worker.watch.add(news, self._loop.time())
 
+    def _is_of_dead_child(self, call: News, local_rank: int) -> bool:
+        """A pool or a data loader may end its processes in the middle of a save."""
+        if self._options.isolate or not call.pid.isdecimal():  # another namespace has other numbers
+            return False
+        pid = self._pids().get(local_rank)
+        return pid not in (None, int(call.pid)) and proc_tree.process_state(int(call.pid)) in ("", "Z")
+
     def _note_resume(self) -> None:
         if self._agent().checkpoints.opened_round < self._round:
             self._apply(facts.CheckpointsSeen(Checkpoints(opened_round=self._round)))
@@ -210,7 +219,7 @@ class Saves:
         watch = worker.watch
         if not pid:
             self._torn.update(call.path for call in watch.calls.values())
-        is_async = any(call.is_async or not call.call.startswith(f"{pid}.") for call in watch.calls.values())
+        is_async = any(call.is_async or call.pid != str(pid) for call in watch.calls.values())
         written_bytes, waits_for_disk = _writes(pid, with_children=is_async) if pid else (0, False)
         watch.update(now, mark=mark, written_bytes=written_bytes, waits_for_disk=waits_for_disk, is_alive=bool(pid))
         is_due = watch.current is not None and watch.is_unfinished and now >= worker.inspect_at
