@@ -17,6 +17,7 @@ from tests.bench import (
     compiled,
     durable,
     failure,
+    features,
     gpu,
     host_loss,
     late_seats,
@@ -50,7 +51,7 @@ OTHERS = {
     **gpu.BENCHES,
     **rescue.BENCHES,
 }
-ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", "peers", "compiled", *OTHERS]
+ALL = ["features", *scenarios.BENCHES, "scale", "watch", "late_seats", "peers", "compiled", *OTHERS]
 PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
@@ -61,6 +62,7 @@ benchmarks:
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
+  features    each feature through its interface, small and large, with torchrun; prints the table of the manual
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
   peers       worker SIGKILL -> first step of a bare script and of Trainer; with torchrun and NVRx's ft_launcher
   compiled    a killed worker, and a killed host with a cold spare -> first step of a compiled model; the same peers
@@ -154,6 +156,9 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--sharding", action="append", choices=rescue.SHARDINGS, help="shards: measure only this one; may be repeated"
     )
+    parser.add_argument(
+        "--feature", action="append", choices=features.FEATURES, help="features: measure only this one; may be repeated"
+    )
     parser.add_argument("--small", action="store_true", help="shards: use a tiny model, to test the benchmark")
     parser.add_argument("--set-up", type=float, default=15.0, metavar="S", help="late_seats: seconds of set-up (15)")
     parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
@@ -197,6 +202,8 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
     others["compiled"] = partial(compiled.run, nvrx=options.nvrx)
     if name == "scale":
         tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
+    elif name == "features":
+        tables[name] = features.run(options.repeat, options.feature or features.FEATURES)
     elif name == "watch":
         tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
     elif name == "late_seats":

@@ -215,3 +215,14 @@ def sigkill(pid: int) -> float:
     before = time.time()
     os.kill(pid, signal.SIGKILL)
     return before
+
+
+def cpu_percent(processes: Sequence[psutil.Process], seconds: float) -> float:
+    """Return the share of one core that these processes use in the next seconds. psutil counts only whole ticks."""
+
+    def used_ns() -> int:
+        return sum(time.clock_gettime_ns(~process.pid << 3 | 2) for process in processes)  # as clock_getcpuclockid
+
+    before = used_ns()
+    time.sleep(seconds)
+    return (used_ns() - before) / seconds / 1e7

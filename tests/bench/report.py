@@ -8,7 +8,7 @@ import os
 import platform
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib import metadata
 from pathlib import Path
@@ -57,6 +57,17 @@ class Case:
         if value is None:
             return f"never (bound {self.bound:g} {self.unit})"
         return f"{value:.3f} {self.unit}"
+
+
+def table(cases: Iterable[Case]) -> list[str]:
+    """Return a Markdown table with the medians of both launchers. A title has the feature, "|", and the size."""
+    lines = ["| feature | size | `rdzvrun` | torchrun | ratio |", "| --- | --- | --- | --- | --- |"]
+    for case in sorted(cases, key=lambda case: case.title.partition("|")[0]):
+        medians = [case.median(side) for side in ("ours", case.peer) if side in case.values]
+        cells = [f"{float(f'{value:.2g}'):g} {case.unit}".strip() for value in medians]
+        cells += [f"{medians[0] / medians[1]:.2g}"] if len(medians) == 2 else ["", ""]
+        lines.append(f"| {' | '.join((*case.title.split('|'), *cells))} |")
+    return lines
 
 
 def median(values: Sequence[Value]) -> float:

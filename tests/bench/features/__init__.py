@@ -1,0 +1,29 @@
+"""Each feature through the interface that users call, at a small and a large size, beside torchrun where it has one.
+
+launchers.py  start, end, restarts, output, an idle node, the store and `--hosts`
+daemon.py     each command of rdzvctl, the dashboard's list, and silent jobs
+worker.py     the script that imports no torch
+store_worker.py  the script that calls the stores
+"""
+
+from tests.bench.features import daemon, launchers
+from tests.bench.report import Case, table
+
+FEATURES = launchers.FEATURES | daemon.FEATURES
+
+
+def run(repeat, names):
+    """Measure these features, print the table of the manual, and return all values."""
+    cases = {}
+
+    def add(feature, size, unit, side, value):
+        title = f"{feature}|{size}"
+        if title not in cases:
+            print(f"{feature}: {size}", flush=True)
+            cases[title] = Case(title, unit, launchers.BOUND_S)
+        cases[title].add(side, value)
+
+    for name in names:
+        FEATURES[name](add, repeat)
+    print("", *table(cases.values()), sep="\n")
+    return {title: case.values for title, case in cases.items()}
