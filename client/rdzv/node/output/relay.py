@@ -33,7 +33,7 @@ from rdzv.node.output.writer import Writer
 
 READ_MAX = 256 << 10  # bytes of one read
 # Pause between two rounds of reading, so that fast output arrives in large pieces. 100,000 lines a second then need a
-# tenth of a core instead of half of one.
+# tenth of a core instead of half of one. There is none while the pieces are large in any case.
 NAP_S = 0.005
 # On a terminal, less output than this gets no pause, in which the lines of two workers could change their order.
 NAP_BYTES = 2048
@@ -99,11 +99,13 @@ class Stream:
         copy: Copy | None = None,
         terminal: int | None = None,
         folding: Folding | None = None,
+        keeps_tail: bool = True,
     ) -> None:
         self.fd = fd
         self.on_output: Callable[[bytes], None] | None = None  # set it before the relay has the stream
         self.log = log
         self.tail = Tail()
+        self._keeps_tail = keeps_tail
         self.ended = False
         self._writer = writer
         self._prefix = prefix or b""
@@ -237,7 +239,8 @@ class Stream:
             self._show(self._lines.live())
 
     def _take(self, chunk: bytes) -> None:
-        self.tail.feed(chunk, time.monotonic())
+        if self._keeps_tail:
+            self.tail.feed(chunk, time.monotonic())
         if self.on_output is not None:
             self.on_output(chunk)
         if self._terminal is not None:
@@ -349,7 +352,8 @@ class Relay:
                 stream.show_live(now)
                 self._forget(stream)
             self._hold_back()
-            if not self._calls and size > (NAP_BYTES if any(stream.is_drawn for stream in streams) else 0):
+            least = NAP_BYTES if any(stream.is_drawn for stream in streams) else 0
+            if not self._calls and least < size < READ_MAX:
                 nap.poll(NAP_S * 1000)
         # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
 

@@ -310,7 +310,16 @@ class Stdio:
         # torchrun copies only streams that are teed.
         copy = self._copies.get(stream) if shown and log is not None else None
         folding = Folding(self.known_error) if shown and stream == ERR and self._options.console == "auto" else None
-        return Stream(fd, writer=writer, prefix=prefix, log=log, copy=copy, terminal=terminal, folding=folding)
+        return Stream(
+            fd,
+            writer=writer,
+            prefix=prefix,
+            log=log,
+            copy=copy,
+            terminal=terminal,
+            folding=folding,
+            keeps_tail=stream == ERR,
+        )
 
     def _add(self, local_rank: int, name: int, stream: Stream) -> None:
         self._streams[local_rank, name] = stream

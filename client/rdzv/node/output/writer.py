@@ -22,6 +22,7 @@ PENDING_MAX = 16 << 20
 # Extra room for the launcher's own few lines, above all its last one.
 OWN_MAX = 1 << 20
 WRITE_MAX = 64 << 10  # bytes of one system call: what a pipe accepts at once
+COUNTED_MAX = 16 << 10  # bytes of a piece whose lines are counted; more than a screen
 # At the end, a writer that drops lines waits this long for a reader that reads nothing.
 STALL_S = 5.0
 TOO_SLOW = "its reader was too slow"
@@ -53,7 +54,7 @@ class Writer:
         self._canvas = Canvas()
         self._note = f"[{name}] ... %d lines dropped here ...\n"
         self._pending_max = pending_max
-        self.lines = 0  # queued so far
+        self.lines = 0  # queued so far; it shows whether some output is still on the screen
         self._changed = threading.Condition()
         self._queue: deque[tuple[bytes, bool]] = deque()  # each piece, and whether it is a worker's
         self._pending = 0  # bytes in the queue, and being written
@@ -75,7 +76,8 @@ class Writer:
         with self._changed:
             if not self._admit(data, own=own):
                 return False
-            self._canvas.note_lines(data)
+            if self.is_terminal:
+                self._canvas.note_lines(data)
             if self._open_line is not None and self._open_line is not source:
                 self._push(b"\n")
                 self._cut.add(self._open_line)
@@ -148,7 +150,7 @@ class Writer:
                 self._lose(TOO_SLOW)
             return False
         self._note_dropped()
-        self.lines += data.count(b"\n")
+        self.lines += data.count(b"\n", -COUNTED_MAX)
         return True
 
     def _push(self, data: bytes, *, is_output: bool = False) -> None:
