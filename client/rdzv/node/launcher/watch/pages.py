@@ -89,8 +89,9 @@ class WorkerPage:
         finally:
             os.close(fd)
         self.words = words = memoryview(self._map).cast("q")
-        self._counted = words[COUNTED:] if counts else memoryview(bytearray(BYTES)).cast("q")
-        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT] + self._counted[Word.CHANGED_AT])
+        self._counted = counted = words[COUNTED:] if counts else memoryview(bytearray(BYTES)).cast("q")
+        # A cycle through `self` would keep the descriptor of the mapping until the next full collection.
+        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT] + counted[Word.CHANGED_AT])
         self.words[Word.STEP] = NO_STEP
         self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
         self.words[Word.VERSION] = VERSION
