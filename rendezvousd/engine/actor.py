@@ -45,7 +45,7 @@ from rendezvousd.engine.job_limit import JobLimit, next_look_at
 from rendezvousd.engine.job_log import log_changes, log_overlap
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
 from rendezvousd.engine.node_leases import AFTERMATH_S, TICK_S, Clock, NodeLease, NodeLeases, Stream
-from rendezvousd.engine.pulse import PULSES_A_HEARTBEAT, take_pulse
+from rendezvousd.engine.pulse import next_pulse_at, take_pulse
 from rendezvousd.engine.resets import may_be_reset
 from rendezvousd.engine.successors import Successors
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
@@ -354,7 +354,8 @@ class Engine:
                 self._waiting.discard(row.run_id, row.uid)
                 self._post(row.run_id, Envelope(self._expiry(row, now, is_reset=row.run_id in reset)))
             for run_id, job_entry in list(self.job_entries.items()):
-                self._take_pulse(job_entry, now)
+                if now >= job_entry.pulse_at and job_entry.job.silence.nodes:
+                    self._take_pulse(job_entry, now)
                 if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
                     job_entry.wakes_at = None  # the fold sets it again
                     self._post(run_id, Envelope(TimePassed()))
@@ -390,9 +391,9 @@ class Engine:
     def _take_pulse(self, job_entry: JobEntry, now: float) -> None:
         """Let a job with silent members evaluate its wait. Not during a write, after which the pulse would be stale."""
         job = job_entry.job
-        if job.silence.nodes and now >= job_entry.pulse_at and job.run_id not in self._serving:
+        if job.run_id not in self._serving:
             pace = self.pace(job.run_id)
-            job_entry.pulse_at = now + pace.heartbeat_s / PULSES_A_HEARTBEAT
+            job_entry.pulse_at = next_pulse_at(job, pace, now)
             self._post(job.run_id, Envelope(take_pulse(job, self._leases, pace, now)))
 
     def _check_waiting(self, run_id: str, now: float) -> None:
@@ -609,6 +610,8 @@ class Engine:
         if job_entry is None:
             job_entry = self.job_entries[job.run_id] = JobEntry(job=job, stored=stored, revision=self.revision)
         job_entry.job, job_entry.stored, job_entry.wakes_at, job_entry.held_back = job, stored, next_look_at(job), False
+        if before is not None and before.is_wholly_silent:
+            job_entry.pulse_at = 0.0  # its rest is over
         if let_go is not None:
             self._let_go(before, job, let_go)
         self._waiting.admitted(job, reporting)

@@ -7,10 +7,18 @@ from msgspec.structs import replace
 from rendezvousd.core.events import PulseTaken
 from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.model import Job
+from rendezvousd.core.rules import silence
 from rendezvousd.core.silence import Pulse, with_progress
 from rendezvousd.engine.node_leases import HEARD_HEARTBEATS, NodeLeases
 
 PULSES_A_HEARTBEAT = 4
+REST_MAX_S = 20.0  # the pace, and with it the lease, changes with the daemon's load
+
+
+def next_pulse_at(job: Job, pace: Pace, now: float) -> float:
+    """Return when the pulse after this one is due. A thousand jobs may be cut off together, so these rest."""
+    soon_at = now + pace.heartbeat_s / PULSES_A_HEARTBEAT
+    return max(soon_at, min(silence.rests_until(job, pace), now + REST_MAX_S)) if job.is_wholly_silent else soon_at
 
 
 def take_pulse(job: Job, leases: NodeLeases, pace: Pace, now: float) -> PulseTaken:

@@ -3,7 +3,8 @@
     its lease expires → silent → it reports again: the round goes on
                            └───→ the round breaks, or the wait ends: it is lost, as of its last message
 
-While a member is silent, the engine sends `PulseTaken` several times in each heartbeat interval. All waits end there.
+While a member is silent, the engine sends `PulseTaken` several times in each heartbeat interval, unless the job rests.
+All waits end there.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.common.vitals import SILENCE, SILENCE_OVER
 from rendezvousd.core import shape
 from rendezvousd.core.events import NodeLost, PulseTaken
+from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.model import HangCheck, Job, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import alerts, node_loss, resize, worker_lease
 from rendezvousd.core.rules.recover import GOES_ON
@@ -26,6 +28,7 @@ from rendezvousd.core.silence import (
     LAST_STEP_HEARTBEATS,
     WAIT_MAX_S,
     Fallback,
+    Pulse,
     Silence,
     Silent,
     wait_ends_at,
@@ -168,6 +171,12 @@ def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
     if job.silence.number:
         text += f" (silence {job.silence.number + 1})"
     return alerts.add(job, SILENCE, text)
+
+
+def rests_until(job: Job, pace: Pace) -> float:
+    """Return the instant before which no pulse changes a job whose nodes are all silent, and so send no heartbeat."""
+    lost_at = _lost_at(job, PulseTaken(pulse=Pulse(), unheard=frozenset(), pace=pace))
+    return lost_at if job.silence.is_announced else min(lost_at, job.silence.began_at + ALERT_S)
 
 
 def _note_short(job: Job, unheard: frozenset[NodeUid], now: float) -> Job:
