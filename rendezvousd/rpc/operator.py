@@ -165,10 +165,10 @@ class OperatorService:
             views = self._current_views()
             return await views.job_for(CALLER.get(), views.engine.job_entry(request.run_id))
 
-    async def list_jobs(self, _request: pb.ListJobsRequest, context: Context) -> bytes:
+    async def list_jobs(self, request: pb.ListJobsRequest, context: Context) -> bytes:
         """Return a ListJobsReply, serialised."""
         async with refusals(context):
-            return await self._current_views().jobs(may_see, CALLER.get())
+            return await self._current_views().jobs(may_see, CALLER.get(), with_nodes=request.with_nodes)
 
     async def get_accounts(self, request: pb.GetAccountsRequest, _context: Context) -> pb.GetAccountsReply:
         accounts = self._leader_gate.accounts

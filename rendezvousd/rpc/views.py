@@ -111,16 +111,21 @@ class Views:
                 return data
         return state_of(self._head(job_entry))
 
-    async def jobs(self, is_shown: Callable[[str], bool] = lambda _: True, caller: Caller = TRUSTED) -> bytes:
-        """Return the ListJobsReply: all jobs by run id without their nodes, and the jobs that are not served."""
+    async def jobs(
+        self, is_shown: Callable[[str], bool] = lambda _: True, caller: Caller = TRUSTED, *, with_nodes: bool = False
+    ) -> bytes:
+        """Return the ListJobsReply: all jobs by run id, and the jobs that are not served."""
         job_entries = [
             self.engine.job_entries[run_id] for run_id in sorted(self.engine.job_entries) if is_shown(run_id)
         ]
         pieces: list[bytes] = []
         for slice_ in _slices(job_entries):
             for job_entry in slice_:
-                data = self._head(job_entry)
-                data = data if caller.owns(job_entry.job.users) else state_of(data)
+                if with_nodes and len(job_entry.job.nodes) <= SLICE:
+                    data = await self.job_for(caller, job_entry)
+                else:
+                    data = self._head(job_entry)
+                    data = data if caller.owns(job_entry.job.users) else state_of(data)
                 pieces += (_JOBS_TAG, _varint(len(data)), data)
             await asyncio.sleep(0)
         others = self.engine.unserved.keys() | self.engine.cordons.jobs(self.engine.now())

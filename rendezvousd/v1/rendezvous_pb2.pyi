@@ -4854,9 +4854,15 @@ global___ClaimReportReply = ClaimReportReply
 class ListJobsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    WITH_NODES_FIELD_NUMBER: builtins.int
+    with_nodes: builtins.bool
+    """also send the nodes of small jobs, so that a caller needs GetJob only for the others"""
     def __init__(
         self,
+        *,
+        with_nodes: builtins.bool = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["with_nodes", b"with_nodes"]) -> None: ...
 
 global___ListJobsRequest = ListJobsRequest
 
@@ -4867,7 +4873,7 @@ class ListJobsReply(google.protobuf.message.Message):
     JOBS_FIELD_NUMBER: builtins.int
     @property
     def jobs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobView]:
-        """without their nodes"""
+        """each with all of its nodes, or with none"""
 
     def __init__(
         self,

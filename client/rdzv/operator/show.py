@@ -247,9 +247,10 @@ def visible_jobs(client: Client) -> list[Job]:
 def jobs_with_nodes(client: Client) -> list[Job]:
     """Return all jobs with their nodes. A job that is not served has none."""
     found = []
-    for summary in list_jobs(client):
+    for view in client.call("ListJobs", pb.ListJobsRequest(with_nodes=True), pb.ListJobsReply).jobs:
         try:
-            found.append(summary if summary.state == "not-served" else _read_job(client, summary.id))
+            job = records.job(view)
+            found.append(job if len(view.nodes) == view.node_count or _is_foreign(job) else _read_job(client, job.id))
         except Failure as failure:
             if failure.code is not ExitCode.NOT_FOUND:  # the daemon has dropped it since
                 raise
