@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import sys
 import tokenize
 from collections.abc import Sequence
 from dataclasses import replace
@@ -19,6 +20,7 @@ _IMPORT = re.compile(
     r"(?:^|[;:])[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import\b[ \t]*(?:\(([^()]*)|((?:[\w., \t]|\\\n)*))", re.MULTILINE
 )
 _COMMENT = re.compile(r"#.*")
+_LOADS_CODE = re.compile(r"\b(?:importlib|runpy|pkgutil|pydoc|pickle|unittest|__import__|exec|eval)\b")
 _INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh")
 
 
@@ -49,6 +51,13 @@ def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, st
                 paths += found.keys() - files.keys()
                 files |= found
     return files
+
+
+def uses_only_stdlib(options: Options) -> bool:
+    """Return whether the script's source shows that it imports nothing but the standard library."""
+    text = "\n".join(_first_files(options, ())[0].values())
+    is_standard = all(name.partition(".")[0] in sys.stdlib_module_names for name in _imported(text))
+    return bool(text) and is_standard and not _LOADS_CODE.search(text)
 
 
 def as_script(options: Options) -> Options:

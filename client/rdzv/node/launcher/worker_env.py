@@ -17,6 +17,7 @@ from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli import services
 from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
+from rdzv.node.cli.script_source import uses_only_stdlib
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
 from rdzv.page.layout import PATH
@@ -224,9 +225,13 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         varies += (_RANK0_HOST, *(hosts_variable(need.service) for need in options.needs))
     if options.virtual_local_rank:
         varies += tuple(sorted({"CUDA_VISIBLE_DEVICES", visibility_variable(environ)}))
+    argv, env = worker_argv(options, environ, 0), {**credentials.without_token(environ), **defaults}
+    is_asked_for = options.preload or options.learn_packages or options.rescue or in_process
+    if not is_asked_for and uses_only_stdlib(options):  # a fork with torch needs a second of CPU time to exit
+        return ZygotePlan(worker_argv=argv, env=env, modules=("os",), reports=True, varies=varies)
     return ZygotePlan(
-        worker_argv=worker_argv(options, environ, 0),
-        env={**credentials.without_token(environ), **defaults},
+        worker_argv=argv,
+        env=env,
         modules=("torch", *(IN_PROCESS if in_process and has_rdzv(environ) else ()), *options.preload),
         later=tuple(name for name in options.preload_later if name not in options.preload),
         reports=True,

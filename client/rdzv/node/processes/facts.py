@@ -29,7 +29,7 @@ class ZygotePlan:
 
     worker_argv: tuple[str, ...]  # of any worker: the zygote runs its Python and finds the same modules
     env: Mapping[str, str]  # the workers' environment, without variables of the round or the rank
-    modules: tuple[str, ...]  # to import, "torch" first
+    modules: tuple[str, ...]  # to import; no worker is forked without the first, which is usually "torch"
     later: tuple[str, ...] = ()  # also import these, during the first round that lasts ...
     later_s: float = 20.0  # ... this many seconds, because its start must not be slowed down
     learns: bool = False  # also import what the workers import, ...

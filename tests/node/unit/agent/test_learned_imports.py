@@ -126,3 +126,22 @@ def test_learning_is_the_default_and_large_jobs_spread_it():
     delays = {plan("--nnodes=1000", "--rdzv-endpoint=head", "--rdzv-id=job").stagger_s for _ in range(3)}
     assert len(delays) == 3
     assert max(delays) <= STAGGER_MAX_S
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "has_torch"),
+    [
+        ("import os, subprocess\nfrom urllib import request", [], False),
+        ("import os", ["--preload=json"], True),
+        ("import os\ndef main():\n    import torch", [], True),
+        ("from . import train", [], True),
+        ("import train", [], True),
+        ("import runpy\nrunpy.run_module('train')", [], True),
+        ("exec(open('train.py').read())", [], True),
+        ("", [], True),
+    ],
+)
+def test_a_script_that_needs_only_the_stdlib_gets_a_zygote_without_torch(tmp_path, source, options, has_torch):
+    (script := tmp_path / "script.py").write_text(source)
+    plan = zygote_plan(parse([*options, str(script)], {}), {})
+    assert ("torch" in plan.modules, plan.learns, bool(plan.later)) == (has_torch,) * 3
