@@ -36,7 +36,9 @@ def startup(client: Client, options: Namespace, printer: Printer) -> None:
         printer.table(
             ["NOT PRELOADED", "COST", "REASON"], [[it.package, _time(it.cost_s), it.reason] for it in slowest]
         )
-    for line in (*_compile_advice([it.startup for it in reply.nodes]), *_package_advice(slowest, by_cost)):
+    is_learning = any(node.learning == "learning" for node in found)  # the largest costs are not known yet
+    package_advice = () if is_learning else _package_advice(slowest, by_cost)
+    for line in (*_compile_advice([it.startup for it in reply.nodes]), *package_advice):
         printer.text("")
         printer.text(line)
 
