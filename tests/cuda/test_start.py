@@ -94,10 +94,20 @@ print("sum", torch.tensor([2.0]).cuda().item())
 """
 
 
-@pytest.mark.parametrize("options", [["--preload=raw_init"], ["--learn-packages=raw_init"]], ids=["named", "learned"])
-def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, options):
+@pytest.mark.parametrize(
+    ("options", "source"),
+    [
+        (["--preload=raw_init"], "import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0"),
+        (["--learn-packages=raw_init"], "import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0"),
+        (["--learn-packages=raw_init,engine"], "import engine"),
+    ],
+    ids=["named", "learned", "importer of a package that asks for the capability"],
+)
+def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, options, source):
     (site := jobs.directory / "site-packages").mkdir()
-    (site / "raw_init.py").write_text("import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0\n")
+    (site / "raw_init.py").write_text(source)
+    # Transformer Engine does this if flash-attn is installed. peft imports it, and Trainer imports peft.
+    (site / "engine.py").write_text("import torch\nassert torch.cuda.get_device_capability() >= (7, 0)")
     env = {**gpus("a", 1), "PYTHONPATH": python_path(site)}
     jobs.daemon()
     options = ["--start-method=zygote", "--preload-later=", *options]
