@@ -353,14 +353,7 @@ class Engine:
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
                 self._post(row.run_id, Envelope(self._expiry(row, now, is_reset=row.run_id in reset)))
-            for run_id, job_entry in list(self.job_entries.items()):
-                if now >= job_entry.pulse_at and job_entry.job.silence.nodes:
-                    self._take_pulse(job_entry, now)
-                if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
-                    job_entry.wakes_at = None  # the fold sets it again
-                    self._post(run_id, Envelope(TimePassed()))
-                if job_entry.reply_due_at is not None and now >= job_entry.reply_due_at:
-                    self._delivery.flush_replies(job_entry)
+            self._run_timers(now)
             if now >= self._waiting_at:
                 self._waiting_at = now + WAITING_S
                 for run_id in self._waiting.run_ids():
@@ -368,6 +361,16 @@ class Engine:
                         self._check_waiting(run_id, now)
                     except Exception as error:  # noqa: BLE001 -- it is logged there
                         self.fail(run_id, "was checked for waiting nodes", error)
+
+    def _run_timers(self, now: float) -> None:
+        for job_entry in list(self.job_entries.values()):
+            if now >= job_entry.pulse_at and job_entry.job.silence.nodes:
+                self._take_pulse(job_entry, now)
+            if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
+                job_entry.wakes_at = None  # the fold sets it again
+                self._post(job_entry.job.run_id, Envelope(TimePassed()))
+            if job_entry.reply_due_at is not None and now >= job_entry.reply_due_at:
+                self._delivery.flush_replies(job_entry)
 
     def _reset_jobs(self, expired: list[NodeLease]) -> set[str]:
         """Return the run ids of the jobs in which a proxy may have closed the streams of these leases."""
@@ -599,12 +602,7 @@ class Engine:
         if before is None or before.uid != job.uid:
             self._founding.add(job.run_id)
         unix_s = self.history.unix()  # the write may take long
-        if (
-            job.ending is not None
-            and not job.ending.unix_s
-            and (before is None or before.uid != job.uid or not before.ending)
-        ):
-            job = replace(job, ending=replace(job.ending, unix_s=unix_s))
+        job = _with_end_time(job, before, unix_s)
         stored = await self._backend.write(job, expected=0 if job_entry is None else job_entry.stored)
         job = slow_write.extend_waits(job, self._clock.now() - now)
         if job_entry is None:
@@ -674,6 +672,14 @@ class Engine:
         for listener in self.on_forget:
             listener(job)
         self.history.forget(job)
+
+
+def _with_end_time(job: Job, before: Job | None, unix_s: float) -> Job:
+    """Return the job with the time of its end, if this change has ended it."""
+    has_ended_before = before is not None and before.uid == job.uid and before.ending is not None
+    if job.ending is None or job.ending.unix_s or has_ended_before:
+        return job
+    return replace(job, ending=replace(job.ending, unix_s=unix_s))
 
 
 def _not_done() -> NotLeader:

@@ -200,10 +200,9 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         return failure.run(options.program or public_programs.PROGRAMS, sides, options.period, options.results)
     others = {**OTHERS, **PUBLIC, "peers": partial(peers.run, nvrx=options.nvrx)}
     others["compiled"] = partial(compiled.run, nvrx=options.nvrx)
+    others["features"] = partial(features.run, names=options.feature or features.FEATURES)
     if name == "scale":
         tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
-    elif name == "features":
-        tables[name] = features.run(options.repeat, options.feature or features.FEATURES)
     elif name == "watch":
         tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
     elif name == "late_seats":

@@ -37,7 +37,7 @@ class Case:
 
     def lines(self) -> list[str]:
         """Return the medians, all values from least to greatest, and each side's ratio to the peer."""
-        lines = [self.title]
+        lines = [self.title.replace("|", ": ")]
         for side, values in self.values.items():
             middle, ordered = self.median(side), sorted(values, key=lambda it: math.inf if it is None else it)
             shown = self._format(middle if math.isfinite(middle) else None)

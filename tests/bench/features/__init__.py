@@ -13,7 +13,7 @@ FEATURES = launchers.FEATURES | daemon.FEATURES
 
 
 def run(repeat, names):
-    """Measure these features, print the table of the manual, and return all values."""
+    """Measure these features, print the table of the manual, and return the cases."""
     cases = {}
 
     def add(feature, size, unit, side, value):
@@ -26,4 +26,4 @@ def run(repeat, names):
     for name in names:
         FEATURES[name](add, repeat)
     print("", *table(cases.values()), sep="\n")
-    return {title: case.values for title, case in cases.items()}
+    return list(cases.values())

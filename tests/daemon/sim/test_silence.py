@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -350,6 +351,18 @@ async def test_a_new_submission_replaces_a_job_that_has_been_silent_for_a_minute
     await pair.run(70)
     await pair.run(1, pair.newcomer("c"))
     assert pair.job.uid != uid
+
+
+@with_pair()
+async def test_a_wholly_silent_job_rests_until_its_alert_and_its_limit(pair):
+    began_at = pair.engine.now()
+    with mock.patch.object(silence, "evaluate", wraps=silence.evaluate) as evaluate:
+        await pair.run(silence.ALERT_S + 0.5)
+        assert pair.job.silence.is_announced
+        await pair.run(pair.spec.timing.join_s - 100)
+        waited_s = pair.engine.now() - began_at
+        assert await pair.breaks_after_s() == pair.spec.timing.join_s + pair.spec.timing.lease_s - waited_s
+    assert 0 < evaluate.call_count < 40
 
 
 @with_pair(timing=Timing(join_s=100, ended_job_ttl_s=10))

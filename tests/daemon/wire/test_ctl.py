@@ -8,19 +8,21 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 
 from rdzv.net.endpoints import parse_endpoint
-from rdzv.operator import records
+from rdzv.operator import records, show
 from rdzv.operator.client import Client
 from rdzv.operator.follow import read
+from rendezvousd.rpc import views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import DaemonProcess, daemon
 from tests.support.ports import free_port
 from tests.support.wire.ctl import Make, Rdzvctl, play, started
-from tests.support.wire.node import WireNode, cast
+from tests.support.wire.node import WireNode, arrive, cast
 
 
 @pytest.fixture(scope="module")
@@ -202,3 +204,18 @@ def test_a_token_for_some_jobs_is_enough_to_ask_about_them(tmp_path: Path, monke
         unknown = "rdzvctl: there is no job or node 'team-a': there are no jobs; there are no nodes\n"
         assert rdzvctl.run("why", "team-a").error == unknown
         assert rdzvctl.run("why", "other").error == "rdzvctl: token team is not for job 'other'\n"
+
+
+def test_the_nodes_of_all_small_jobs_come_in_one_call(tmp_path, monkeypatch):
+    read = mock.Mock(wraps=show._read_job)
+    monkeypatch.setattr(show, "_read_job", read)
+
+    async def story(rdzvctl, make):
+        await started(*(make(f"job{number}", f"small{number}", "1") for number in range(3)))
+        await arrive(*(make("large", f"node{number}", "1000") for number in range(views.SLICE + 1)))
+        names = (await rdzvctl("nodes", "-o", "name")).out.split()
+        assert len(set(names)) == 3 + views.SLICE + 1
+        assert [call.args[1] for call in read.call_args_list] == ["large"]
+
+    with daemon(tmp_path) as served:
+        play(served, story)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import time
@@ -254,3 +255,15 @@ def test_a_worker_may_report_while_its_page_is_read(node: Node, monkeypatch: pyt
     node.pages._pages[0].words[Word.CHANGED_AT] = later
     found = progress_pb(node.progress())
     assert (found.idle_ms, found.step_us, found.HasField("step")) == (0, 0, False)
+
+
+def test_the_pages_of_a_round_keep_no_descriptor_until_a_garbage_collection(request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    pages = Pages()
+    request.addfinalizer(pages.close)
+    counts = set()
+    for number in range(3):
+        pages.open(f"round-{number}", 2)
+        counts.add(len(os.listdir("/proc/self/fd")))
+    assert len(counts) == 1

@@ -95,3 +95,15 @@ def test_no_part_of_a_secret_is_shown_that_the_cut_of_a_line_divides(memory, sec
     memory.feed(0, OUT, f"{wide}{padding}{secret} and more\n".encode())
     [line] = read(memory, {"MY_API_KEY": secret} if is_known else {}, rank=4)[0].lines
     assert line.removesuffix(CUT).rstrip().removesuffix("[removed]").rstrip() == wide
+
+
+@pytest.mark.parametrize("size", [7, 1000, 1 << 20])
+def test_the_size_of_the_pieces_changes_nothing(memory, size):
+    numbered = [b"line %d\n" % number for number in range(4 * LINES_MAX)]
+    data = b"".join((*numbered[:LINES_MAX], STACK, b"ValueError: row 17\n", *numbered[LINES_MAX:]))
+    for start in range(0, len(data), size):
+        memory.feed(0, OUT, data[start : start + size])
+    [log] = read(memory, rank=4)
+    head = [*STACK.decode().splitlines(), "ValueError: row 17", f"... [{2 * LINES_MAX} lines left out] ..."]
+    assert log.lines == [*head, *(line.decode().strip() for line in numbered[-LINES_MAX:])]
+    assert log.end == len(numbered) + 4
