@@ -50,6 +50,8 @@ def _explains(program, cause):
         return program.has("renames_at_the_top")
     if cause.startswith("a repeated step reads"):
         return program.has("average_in_a_file") and "average" in cause
+    if cause.startswith("the script reads"):  # a repeated step has added a row twice
+        return program.has("summary_in_its_folder") and "summary" in cause
     if cause.startswith("the training has written"):
         return program.has("time_in_a_file_name") and "kept-" in cause
     if cause.startswith("the script has split"):
