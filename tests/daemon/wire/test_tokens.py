@@ -203,7 +203,7 @@ def test_the_page_needs_a_token_too(tmp_path: Path) -> None:
             connection.request("POST", "/login", body=f"token={SECRETS['reader']}", headers=form)
             reply = connection.getresponse()
         cookie = reply.headers["Set-Cookie"]
-        assert (reply.status, "HttpOnly" in cookie, "SameSite=Strict" in cookie) == (303, True, True)
+        assert (reply.status, "HttpOnly" in cookie, "SameSite=Lax" in cookie) == (303, True, True)
         assert status("/api/job", Cookie=cookie.partition(";")[0]) == 200
 
 
