@@ -265,6 +265,7 @@ def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
     _use_steady_clock(monkeypatch)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
+    monkeypatch.setattr("rdzv.rescue.worker.data.reading_time.LEAST_S", 20)  # there, a loader may need seconds
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     monkeypatch.setattr(launcher_link, "wait_for_stop", partial(sys.exit, "it waits"))
     opener = torch.serialization._open_zipfile_writer_file  # the launcher's hook

@@ -67,6 +67,7 @@ def calls_in_step(job, train, script):
 @pytest.mark.parametrize("tensors", [1, 290])
 def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, page, train, tensors):
     monkeypatch.setattr(reporting, "_reporter", reporting._Reporter())
+    monkeypatch.setattr(reporting, "FACTS_NS", math.inf)  # once a second, one step writes them
     monkeypatch.setattr(stopping, "_state", stopping._State())
     monkeypatch.setattr(loader_private._hooks(), "fetches", [])  # another test may have left a trainer open
     monkeypatch.setattr(_BaseDataLoaderIter, "__next__", inspect.unwrap(_BaseDataLoaderIter.__next__))
