@@ -24,6 +24,6 @@ if "RENDEZVOUSD_ENDPOINT" in os.environ:
     import rdzv
 
     stores["job"] = rdzv.Store(scope="job")
-found = [(scope, size, measure(store, size)) for scope, store in stores.items() for size in (100, 1_000_000)]
+found = [(scope, size, measure(store, size)) for scope, store in stores.items() for size in (100, 500_000)]
 with open(sys.argv[1] + ".store", "w") as file:
     json.dump(found, file)
