@@ -115,9 +115,10 @@ def start_job(side, scene, *, workers, nodes=1):
     return scene.need_world(nodes * workers, 0.0)
 
 
-def kill_worker(scene):
+def kill_worker(scene, size=2):
+    """Kill the last rank. Return the seconds until all workers of the next round have begun."""
     killed_at = sigkill(max(scene.events(), key=lambda event: (event.rank, event.t)).pid)
-    return scene.need_world(2, killed_at) - killed_at
+    return scene.need_world(size, killed_at) - killed_at
 
 
 def settle(side, nodes=1):

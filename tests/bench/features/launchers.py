@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 
 from tests.bench import real_scripts, scenarios
-from tests.bench.harness import PROBE, BenchFailed, command_path, cpu_percent, scenario, sigkill
+from tests.bench.harness import PROBE, BenchFailed, command_path, cpu_percent, scenario
 from tests.bench.sides import Ours, Torchrun
 
 BOUND_S = 180.0
@@ -29,14 +29,9 @@ def plain(megabytes=0.0):
 def running(side, workers, nodes=1):
     """Yield a scenario with a job whose workers have all begun, and the seconds until then."""
     with scenario() as scene:
-        if nodes > 1:
-            side.prepare(scene)
-        began = time.time()
-        if nodes == 1:
-            side.standalone(scene, workers)
-        for index in range(nodes if nodes > 1 else 0):
-            side.node(scene, index, str(nodes), workers)
-        yield scene, scene.need_world(nodes * workers, began) - began
+        if (taken_s := scenarios.launch(side, scene, nodes=nodes, workers=workers)) is None:
+            raise BenchFailed(f"the job has not begun\n{scene.log_tails()}")
+        yield scene, taken_s
 
 
 def finish(scene, megabytes=0.0):
@@ -52,12 +47,6 @@ def finish(scene, megabytes=0.0):
     if launcher.wait() or scene.log_of(launcher).stat().st_size < 0.9e6 * megabytes:
         raise BenchFailed(f"the job has failed, or has lost output\n{scene.log_tails()}")
     return taken_s
-
-
-def restart(scene, size):
-    """Kill the last rank. Return the seconds until all workers of the next round have begun."""
-    killed_at = sigkill(max(scene.events(), key=lambda event: (event.rank, event.t)).pid)
-    return scene.need_world(size, killed_at) - killed_at
 
 
 def starts_and_ends(add, repeat):
@@ -81,16 +70,16 @@ def restarts(add, repeat):
         with running(side := make(worker=worker), workers, nodes) as (scene, _):
             for _ in range(2 * repeat + 1):
                 time.sleep(3 * scenarios.CALM_S)
-                add("restart", size, "s", side.name, restart(scene, workers * nodes))
+                add("restart", size, "s", side.name, real_scripts.kill_worker(scene, workers * nodes))
 
 
 def trainers(add, repeat):
     for _, make in itertools.product(range(repeat), SIDES):
         with scenario() as scene:
             real_scripts.start_job(side := make(worker=real_scripts.WORKLOADS["trainer"]), scene, workers=2)
-            add("restart", "Trainer, right after its first step", "s", side.name, restart(scene, 2))
+            add("restart", "Trainer, right after its first step", "s", side.name, real_scripts.kill_worker(scene, 2))
             real_scripts.settle(side)
-            add("restart", "Trainer, later", "s", side.name, restart(scene, 2))
+            add("restart", "Trainer, later", "s", side.name, real_scripts.kill_worker(scene, 2))
 
 
 def output(add, repeat):
@@ -120,7 +109,7 @@ def descriptors(add, _repeat):
     with running(side := Ours(worker=plain(), options=options), 2) as (scene, _):
         for number in range(1, 201):
             time.sleep(0.05)
-            restart(scene, 2)
+            real_scripts.kill_worker(scene, 2)
             if number in (20, 200):
                 time.sleep(3 * scenarios.CALM_S)
                 add("descriptors of the launcher", f"{number} restarts", "", side.name, helpers(scene)[0].num_fds())

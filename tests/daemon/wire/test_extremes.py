@@ -199,11 +199,7 @@ async def ask(channel: grpc.aio.Channel, service: str, method: Any, request: Any
 
 
 async def close(channel: grpc.aio.Channel, run_id: str) -> None:
-    """End a job, if it exists.
-
-    The daemon evaluates each job with a silent member several times a second. A thousand of them would use up its share
-    of a busy machine, and new streams would wait for so long that they are ended as idle.
-    """
+    """End a job, if it exists, so that abandoned jobs do not pile up in the daemon."""
     method = SERVICES["rendezvousd.v1.Operator"].methods_by_name["Close"]
     await ask(channel, "rendezvousd.v1.Operator", method, pb.CloseRequest(run_id=run_id))
 

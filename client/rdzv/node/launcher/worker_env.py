@@ -225,9 +225,11 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         varies += (_RANK0_HOST, *(hosts_variable(need.service) for need in options.needs))
     if options.virtual_local_rank:
         varies += tuple(sorted({"CUDA_VISIBLE_DEVICES", visibility_variable(environ)}))
-    argv, env = worker_argv(options, environ, 0), {**credentials.without_token(environ), **defaults}
-    is_asked_for = options.preload or options.learn_packages or options.rescue or in_process
-    if not is_asked_for and uses_only_stdlib(options):  # a fork with torch needs a second of CPU time to exit
+    argv = worker_argv(options, environ, 0)
+    env = {**credentials.without_token(environ), **defaults}
+    options_need_torch = options.preload or options.learn_packages or options.rescue or in_process
+    if not options_need_torch and uses_only_stdlib(options):
+        # A fork of a zygote with torch would need a second of CPU time to exit.
         return ZygotePlan(worker_argv=argv, env=env, modules=("os",), reports=True, varies=varies)
     return ZygotePlan(
         worker_argv=argv,

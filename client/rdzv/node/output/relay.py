@@ -339,8 +339,8 @@ class Relay:
         nap.register(self._wake, select.POLLIN)
         while not self._over:
             due = len(self._calls)  # all output from before these calls is in the next poll
-            timeout_s = 0 if due else TICK_S if self._ticks() else None
-            ready = [fd for fd, _ in self._epoll.poll(timeout_s)]  # in the order of arrival
+            idle_s = TICK_S if self._ticks() else None
+            ready = [fd for fd, _ in self._epoll.poll(0 if due else idle_s)]  # in the order of arrival
             streams = [self._streams[fd] for fd in ready if fd in self._streams]
             size = sum(stream.read() for stream in streams if not stream.ended)
             if self._wake in ready:
