@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +45,7 @@ class AgreedStops:
         self._grace_ends: dict[str, float] = {}  # by node
         self.terminated: set[str] = set()  # nodes that got SIGTERM, which drains them during an agreed stop
         self._terminated_in_stop: set[str] = set()  # no daemon may be left to learn of their drain
+        self._drained_by_sigterm: set[str] = set()
 
     def _stop(self, round_uid: str) -> ObservedStop:
         return self._of.setdefault(round_uid, ObservedStop())
@@ -86,6 +88,8 @@ class AgreedStops:
         """A daemon has read a report."""
         if report.HasField("drain"):
             self.drained(report.node_uid, daemon)
+        if report.drain.reason == "got SIGTERM":
+            self._drained_by_sigterm.add(report.node_uid)
         if report.stop_promise.refusal or (report.HasField("drain") and report.work.rescue.state == pb.Rescue.HOLDS):
             self._stop(report.worker_group.assignment.round_uid).refused = True
         asked = self._stop(report.worker_group.assignment.round_uid).wanted_at is not None
@@ -145,8 +149,15 @@ class AgreedStops:
             and not line.startswith(("job drained", "job interrupted"))
         ):
             self._checker.world.fail("Agreed stop", f"{node.uid} exits with {code}: {line}; and it was not drained")
+        if code == DRAINED and node.options.rescue and node.uid in self._drained_by_sigterm:
+            self._checker.world.fail("Agreed stop", f"{node.uid} was stopped by SIGTERM, and exits with {code}")
         if code > SIGNALLED and line.startswith("left the job: got SIGUSR1"):
             self._checker.world.fail("Agreed stop", f"{node.uid} was drained, and exits with {code}")
+
+    def code_of_job(self, node: Any, code: int) -> int:
+        """Return the job's exit code. A node that SIGTERM has drained has the code of that signal instead."""
+        is_own = code == SIGNALLED + signal.SIGTERM and node.uid in self.terminated
+        return DRAINED if is_own else code
 
     def _job_ends(self, daemon: Process, desired_state: Any) -> None:
         """Check that a job ends as drained only if all its nodes are, also those that are only cut off."""

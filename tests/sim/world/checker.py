@@ -522,6 +522,8 @@ class HistoryChecker:
         if not line.startswith("job "):
             return
         outcome = code, line.partition("; warning:")[0]  # a node repeats only the warnings of its own rounds
+        if line.startswith(("job drained", "job interrupted")):
+            outcome = self.stops.code_of_job(node, code), outcome[1]
         first = self.first_exit.setdefault(self.instances.of.get(node.uid, ""), outcome)
         if self.cluster.etcd is not None and first != outcome:
             self.world.fail("One outcome", f"{node.uid} exits with {code}: {line}; others with {first}")

@@ -55,8 +55,10 @@ def signalled(agent: Agent, number: int, now: float) -> tuple[Agent, list[Order]
     fact = DrainRequested(reason=messages.got(number), grace_s=agent.config.drain_grace_s)
     if number not in agent.config.drain_signals:
         fact = replace(fact, notice_s=KILL_S)
-    if not is_asked:  # without a daemon nothing can be saved, and the user has not chosen to wait for one
-        fact = replace(fact, signal=number, grace_s=fact.grace_s if agent.away is None else agent.config.stop_grace_s)
+        if agent.config.rescue:  # the same signal may have reached another node first, and begun the agreed stop
+            fact = replace(fact, signal=number)
+    if not is_asked and agent.away is not None:  # nothing can be saved, and the user has not chosen to wait
+        fact = replace(fact, grace_s=agent.config.stop_grace_s)
     orders: list[Order] = [SpareWorkers()] if is_term else []
     if is_term and agent.drain is not None and not agent.no_processes:
         orders.append(LogLine(Topic.NEWS, messages.STILL_DRAINING))

@@ -20,7 +20,7 @@ from rdzv.node.agent.facts import (
     StopSaved,
     WorkerEnded,
 )
-from rdzv.node.agent.model import Ended, JobWork
+from rdzv.node.agent.model import AgreedStop, Ended, JobWork
 from rdzv.node.agent.orders import AskHolders, CheckStop, Exit, SignalWorkers, SpareWorkers, Stop
 from rdzv.node.agent.step import report, wakes_at
 from rendezvousd.common.exit_codes import DRAINED
@@ -40,8 +40,11 @@ TERM = Signalled(signal=int(signal.SIGTERM))
 @pytest.mark.parametrize(
     ("drain_signals", "code", "is_outcome"), [((), 143, False), ((signal.SIGTERM,), DRAINED, True)]
 )
-def test_save_first_sigterm_drains_and_the_exit_code_stays(drain_signals, code, is_outcome):
+@pytest.mark.parametrize("is_first", [True, False])
+def test_save_first_sigterm_drains_and_the_exit_code_stays(drain_signals, code, is_outcome, is_first):
     sim = armed(rescue=True, drain_signals=frozenset(drain_signals))
+    if not is_first:
+        sim.desired_state(sim.worker_group.assignment, valid="r1", watermark=1, agreed_stop=AgreedStop(call=0))
     assert only(sim.receive(TERM), SpareWorkers)
     assert report(sim.agent).drain
     assert none(sim.orders, Stop)
