@@ -56,7 +56,7 @@ def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
         job = notifier.note_loss(job, node, event.why, now)
     if node.drain is not None:
         return agreed_stop.lose(job, node, cause, limits, now)
-    return remove_lost(job, event.uid, MembershipEnd.LOST, cause, now)
+    return _remove_lost(job, event.uid, cause, now)
 
 
 def _may_explain_failure(job: Job, node: Node) -> bool:
@@ -81,15 +81,18 @@ def _lost_at(job: Job, node: Node, silent_since: float) -> float:
     return silent_since - LONG_AGO_S
 
 
-def remove_lost(job: Job, uid: NodeUid, end: MembershipEnd, cause: Cause, now: float) -> Job:
-    """Return the job without the node, whose membership in the last round ended like this. `cause` breaks the round."""
-    member = job.round is not None and uid in job.round.index and uid not in job.round.given_up
-    missed = is_missed(job, uid)
+def _remove_lost(job: Job, uid: NodeUid, cause: Cause, now: float) -> Job:
+    """Return the job without the node. `cause` breaks the round if the node had a seat.
+
+    A member that sat out or was overdue counts as lost too, so that the job is kept for its return (Lost nodes).
+    """
+    round_, missed = job.round, is_missed(job, uid)
     job = drop_node(job, uid)
-    if not member:
-        return end_membership(job, uid, end)
-    job = end_membership(give_up_seat(job, uid, end), uid, end)
-    return add_cause(job, cause, now) if missed else job
+    if round_ is None or uid not in round_.index:
+        return job
+    job = replace(job, round=replace(round_, given_up=round_.given_up.set(uid, MembershipEnd.LOST)))
+    job = end_membership(job, uid, MembershipEnd.LOST)
+    return add_cause(job, cause, now) if missed and uid not in round_.given_up else job
 
 
 def give_up_overdue(job: Job, now: float) -> Job:

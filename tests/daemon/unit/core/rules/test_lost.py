@@ -99,6 +99,19 @@ def test_lost_nodes_a_restarted_launcher_takes_the_seat_of_its_predecessor_at_on
     assert (sim.job.uid, sim.round.number) == (uid, 2)
 
 
+def test_lost_nodes_a_member_that_had_given_up_its_seat_is_waited_for_too() -> None:
+    sim = JobSim("1:2", max_restarts=3)
+    a, b = sim.run("a", "b")
+    uid = sim.job.uid
+    a.cut_off = b.cut_off = True
+    sim.restart()
+    sim.wait(a.spec.stop_grace_s + TIMING.lease_s + 1)
+    assert len(sim.round.given_up) == 2, "both are overdue"
+    cut_off(sim, a, b)
+    sim.join("a")
+    assert sim.job.uid == uid
+
+
 def test_lost_nodes_a_successor_and_the_nodes_with_it_do_not_wait() -> None:
     sim = JobSim("1:3")
     a, b = sim.run("a", "b")
