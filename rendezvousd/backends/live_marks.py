@@ -18,6 +18,7 @@ from pathlib import Path
 
 from rendezvousd.backends.folder_files import Lane
 from rendezvousd.common import aio
+from rendezvousd.common.folder_tree import sync_directory
 
 SUFFIX = ".live"
 MEMORY = Path("/dev/shm")
@@ -75,7 +76,7 @@ class LiveMarks:
     async def _write(self) -> None:
         for digest in list(self._dropped):
             with contextlib.suppress(OSError):
-                await self._lane.run(partial(self._mark(digest).unlink, missing_ok=True))
+                await self._lane.run(partial(_remove, self._mark(digest)))
                 self._dropped.discard(digest)
                 _void(digest).unlink()
         for digest in list(self._renewed):
@@ -89,6 +90,13 @@ class LiveMarks:
 def _read(folder: Path) -> dict[str, float]:
     """Return the age of each mark in seconds, by digest. Raises OSError."""
     return {path.stem: abs(time.time() - path.stat().st_mtime) for path in folder.glob(f"*{SUFFIX}")}
+
+
+def _remove(mark: Path) -> None:
+    """Remove a mark, so that no power cut brings it back. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        mark.unlink(missing_ok=True)
+        sync_directory(str(mark.parent))
 
 
 def _digest(job_uid: str) -> str:

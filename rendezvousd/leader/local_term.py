@@ -163,7 +163,7 @@ class LocalTerm:
         stored = [job for job in jobs if job.run_id not in engine.job_entries]
         served = [job for job in jobs if job.run_id in engine.job_entries and job.work.decisions.has_store]
         self._marks.keep(
-            seen=[job.uid for job in served if job.nodes],
+            seen=[job.uid for job in served if job.nodes and not job.is_wholly_silent],
             awaited=[job.uid for job in served] + [job.uid for job in stored if job.uid in engine.continuable],
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
+from rendezvousd.common.calls import NO_LIMIT_MS
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.partners import Peer
@@ -18,7 +19,7 @@ from rendezvousd.core.explain import about, about_spare, cause_at, explain_offer
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import Job, Node, NodeUid
 from rendezvousd.core.ring import neighbours
-from rendezvousd.core.rules import agreed_stop
+from rendezvousd.core.rules import agreed_stop, lost
 from rendezvousd.core.rules.admit import about_wait, why_it_waits
 from rendezvousd.core.rules.partners import of_node, staying
 from rendezvousd.engine.actor import Engine
@@ -181,6 +182,8 @@ class Renderer:
         add_verdict(message, job)
         memo = _take_memo(message, last, now) if job_entry.is_large else None
         add_hosts(message, job, now)
+        if kept_s := lost.store_kept_s(job, self.hosting, is_shared=self.engine.shared is not None):
+            message.work.store_kept_ms = int(min(kept_s * 1000, NO_LIMIT_MS))
         add_alerts(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:

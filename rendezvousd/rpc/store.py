@@ -177,10 +177,10 @@ class StoreService:
             except Refusal:
                 await self._settled(space, since)  # a refusal is an answer too
                 raise
-            fills = changes and not scope.round_uid and space.kv.bytes_held > 0
-            space.was_filled |= fills
+            space.was_filled |= changes and not scope.round_uid and space.kv.bytes_held > 0
             await self._settled(space, since)
-            if fills and not self._scopes.has_store(scope.run_id):
+            # No record has this fact, so a continued job learns it again from a worker's call.
+            if space.was_filled and (changes or scope.generation) and not self._scopes.has_store(scope.run_id):
                 await self._scopes.apply(scope.run_id, StoreFilled())
             if space.writes is not None and scope.HasField("position"):
                 context.set_trailing_metadata(((POSITION_KEY, space.writes.position),))

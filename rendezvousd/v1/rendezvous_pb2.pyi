@@ -3184,6 +3184,7 @@ class JobWork(google.protobuf.message.Message):
     COMPARES_SCRIPTS_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
     LINK_FIELD_NUMBER: builtins.int
+    STORE_KEPT_MS_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -3208,6 +3209,10 @@ class JobWork(google.protobuf.message.Message):
     """a node waits for a seat: keep `Program.content` up to date, also while workers run"""
     late_round: builtins.int
     """the greatest of Work"""
+    store_kept_ms: builtins.int
+    """If the job has a store: for this long after the nodes have lost their daemon, a new launcher may continue the job
+    with its keys. Do not exit with 0 in that time, unless a daemon has sent the outcome. 2^32 - 1: without a limit.
+    """
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -3271,9 +3276,10 @@ class JobWork(google.protobuf.message.Message):
         compares_scripts: builtins.bool = ...,
         late_round: builtins.int = ...,
         link: global___Paths | None = ...,
+        store_kept_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

@@ -7,9 +7,12 @@ name of a lost member. Other nodes wait for `recovery`, and then continue the jo
 
 from __future__ import annotations
 
+import math
+
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.model import Job, MembershipEnd, NodeUid
 
 
@@ -35,6 +38,20 @@ def may_return(job: Job, now: float) -> bool:
     Checked in tests/daemon/unit/core/rules/test_lost.py.
     """
     return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_max_s
+
+
+def store_kept_s(job: Job, hosting: Hosting, *, is_shared: bool) -> float:
+    """Return how long after the nodes have lost their daemon a new launcher may continue the job with its store.
+
+    A daemon keeps a silent job for a lease and the join timeout, and the local backend keeps it through an outage of
+    that length. `may_return` follows. `is_shared`: etcd or a folder has the job, and each takeover restarts its timers.
+    """
+    if not job.work.decisions.has_store:
+        return 0.0
+    if is_shared:
+        return math.inf
+    timing = job.spec.timing
+    return 0.0 if hosting.node else timing.lease_s + timing.join_s + timing.recovery_max_s
 
 
 def expected(job: Job, now: float) -> bool:

@@ -92,6 +92,13 @@ def test_a_seed_that_failed_once_passes_now(seed: int) -> None:
     assert not report.failure, story(report)
 
 
+def test_a_job_with_a_store_that_ends_while_etcd_is_out_of_reach_gives_0_only_once() -> None:
+    parted = plan(732000652)
+    report = carry_out(replace(parted, wide=replace(parted.wide, calls=True)))
+    assert not report.failure, story(report)
+    assert sum("exits with 0" in line for line in report.history) == parted.nodes
+
+
 def test_no_real_thread_runs_in_the_simulation(monkeypatch) -> None:
     started = []
     monkeypatch.setattr(threading.Thread, "start", lambda thread: started.append(thread.name))

@@ -233,6 +233,23 @@ def test_a_new_launcher_continues_a_job_that_has_died_with_its_daemon(tmp_path, 
     asyncio.run(scene())
 
 
+@pytest.mark.parametrize("backend", ["local", "memory", "folder"])
+def test_the_nodes_of_a_job_with_a_store_learn_how_long_it_can_be_continued(tmp_path, listen, backend):
+    folder = [f"--folder={tmp_path}/jobs", "--trust-folder"] if backend == "folder" else []
+
+    async def story(_, make):
+        await started(node := make("job", "a", "1"))
+        assert not node.desired_state.work.store_kept_ms
+        await add(node, listen)
+        await node.until(lambda state: state.work.decisions.has_store)
+        state = node.desired_state
+        assert state.work.store_kept_ms == (2**32 - 1 if folder else state.lease_ms + 660_000)
+
+    with daemon(tmp_path, f"--backend={backend}", *folder, listen=listen) as served:
+        until(lambda: "serves on" in served.text(), "it leads")
+        play(served, story)
+
+
 def test_a_mark_that_cannot_be_removed_does_not_count(tmp_path, monkeypatch):
     monkeypatch.setattr(live_marks, "MEMORY", tmp_path)
 

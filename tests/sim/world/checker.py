@@ -519,9 +519,13 @@ class HistoryChecker:
         self.world.log(f"{node.uid} exits with {code}: {line}")
         self.stops.exited(node, code, line)
         self.one_round.exited(node, code)
+        if not code:
+            self.instances.succeeded(node)
         if not line.startswith("job "):
             return
         outcome = code, line.partition("; warning:")[0]  # a node repeats only the warnings of its own rounds
+        if line.startswith("job succeeded"):  # a node without a daemon adds how it knows that
+            outcome = code, "job succeeded"
         if line.startswith(("job drained", "job interrupted")):
             outcome = self.stops.code_of_job(node, code), outcome[1]
         first = self.first_exit.setdefault(self.instances.of.get(node.uid, ""), outcome)

@@ -45,6 +45,8 @@ class Instances:
         self._mixed: set[str] = set()  # nodes of a job that took in others when it was replaced
         self._gave_way = False
         self._removed: set[str] = set()
+        self._with_store: set[str] = set()  # nodes that have been sent that their job has a store
+        self._finished_at: dict[str, float] = {}  # by job with a store: when a launcher first exited with 0
 
     def sent(self, daemon: Process, node: Any, desired_state: Any) -> None:
         """A daemon sends a node its desired state."""
@@ -54,6 +56,7 @@ class Instances:
             return
         if not desired_state.job_uid:
             return
+        self._continued(node, desired_state)
         scope = "" if self.checker.cluster.etcd is not None else daemon.name
         found = self._now.get(scope)
         if found is None or found.job_uid != desired_state.job_uid:
@@ -72,6 +75,20 @@ class Instances:
         if desired_state.WhichOneof("status") == "ended":
             self._ended.add(desired_state.job_uid)
         self.of[node.uid] = desired_state.job_uid
+
+    def succeeded(self, node: Any) -> None:
+        """A launcher exits with 0."""
+        if node.uid in self._with_store:
+            self._finished_at.setdefault(self.of[node.uid], self.checker.world.now)
+
+    def _continued(self, node: Any, desired_state: Any) -> None:
+        """Check that no launcher gets a seat in a job with a store after another one has exited with 0."""
+        if desired_state.work.decisions.has_store:
+            self._with_store.add(node.uid)
+        at = self._finished_at.get(desired_state.job_uid)
+        record = self.checker.books.get(desired_state.assigned.round_uid)
+        if at is not None and record is not None and record.sealed_at > at and desired_state.work.decisions.has_store:
+            self.checker.world.fail("Instance", f"{node.uid} gets the store of a job that has succeeded at {at:.1f} s")
 
     def seated(self, node: Any, members: set[str], daemon: Process) -> None:
         """Check that the members of a round have the same submission, if their users have set one.

@@ -288,6 +288,21 @@ def succeeded_alone(wait_s: float, trouble: str) -> str:
     return f"this node's workers succeeded (--exit-barrier-timeout); {_without_daemon(wait_s, trouble)}"
 
 
+def waits_for_record(error: str, left_s: float) -> str:
+    return (
+        f"this node's workers succeeded; the job has a store, so a daemon must record its end; {left_s:.0f} s left: "
+        f"{error}"
+    )
+
+
+def success_not_recorded(wait_s: float, trouble: str) -> str:
+    return (
+        f"this node's workers succeeded, but the job's end is not recorded; {_without_daemon(wait_s, trouble)}\n"
+        "  The same command may continue this job with its store.\n"
+        "  For a new job, give another --rdzv-id."
+    )
+
+
 def outcome_unknown(wait_s: float, trouble: str) -> str:
     return f"this node's workers succeeded; it is unknown whether the others have; {_without_daemon(wait_s, trouble)}"
 

@@ -190,6 +190,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     awaits_save: str = ""  # to print
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
+    store_kept_s: float = 0.0  # see rdzv.node.agent.kept_store; it may be infinite
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):

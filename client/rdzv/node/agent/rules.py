@@ -16,6 +16,7 @@ from rdzv.node.agent import (
     checkpoints,
     first_failure,
     gate,
+    kept_store,
     late_seats,
     messages,
     peers,
@@ -36,7 +37,7 @@ from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended
 from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.taken_files import WITHOUT_FILES
-from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
 
@@ -163,7 +164,7 @@ def _barrier_until(agent: Agent) -> float | None:
     timeout_s = agent.config.exit_barrier_timeout_s
     if timeout_s is None or not agent.succeeded or not agent.no_processes or agent.leaving_for_good:
         return None
-    return agent.idle_at + timeout_s
+    return agent.idle_at + timeout_s if kept_store.waits_until(agent) is None else None
 
 
 def _stop_workers(agent: Agent, now: float) -> Step:
@@ -403,7 +404,7 @@ def _exit(agent: Agent, now: float) -> Exit | None:
     if trouble is not None and agent.offer is None and now >= trouble.since + STORE_GIVE_UP_S:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)
     until = gives_up_at(agent)
-    return None if until is None or now < until else _give_up(agent)
+    return None if until is None or now < until else _give_up(agent, now)
 
 
 def _name_failure(agent: Agent, _: float) -> Step:
@@ -418,10 +419,10 @@ def _name_failure(agent: Agent, _: float) -> Step:
     return replace(agent, cause_printed=(group.round_uid, text)), [LogLine(Topic.WARN, text)]
 
 
-def _give_up(agent: Agent) -> Exit:
+def _give_up(agent: Agent, now: float) -> Exit:
     """Return the Exit of a node that has waited long enough for a daemon that can serve it."""
     if agent.succeeded:
-        return _end_without_daemon(agent)
+        return _end_without_daemon(agent, now)
     if agent.unstored is not None:
         return messages.nothing_stored(agent.config.join_timeout_s, agent.unstored.text, agent.worker_group)
     assert agent.away is not None
@@ -430,7 +431,7 @@ def _give_up(agent: Agent) -> Exit:
     )
 
 
-def _end_without_daemon(agent: Agent) -> Exit:
+def _end_without_daemon(agent: Agent, now: float) -> Exit:
     """Return the Exit of a node whose workers have succeeded.
 
     Rule "Known success": Without a daemon, a launcher exits with 0 only if it is the only member, or all members have
@@ -439,11 +440,16 @@ def _end_without_daemon(agent: Agent) -> Exit:
     Checked in tests/node/unit/agent/test_signs.py.
     """
     trouble = "" if agent.unstored is None else agent.unstored.text
+    if not _knows_success(agent) and agent.config.exit_barrier_timeout_s is None:
+        return Exit(code=RUN_AGAIN, text=messages.outcome_unknown(agent.config.join_timeout_s, trouble))
+    lost = agent.unstored or agent.away
+    assert lost is not None
+    waited_s = success_wait_s(agent) if kept_store.waits_until(agent) is None else now - lost.since
+    if kept_store.outlasts_wait(agent):
+        return Exit(code=DO_NOT_RUN_AGAIN, text=messages.success_not_recorded(waited_s, trouble))
     if _knows_success(agent):
-        return Exit(code=0, text=messages.succeeded_without_daemon(success_wait_s(agent), trouble), is_outcome=True)
-    if agent.config.exit_barrier_timeout_s is not None:
-        return Exit(code=0, text=messages.succeeded_alone(SUCCESS_WAIT_S, trouble))
-    return Exit(code=RUN_AGAIN, text=messages.outcome_unknown(agent.config.join_timeout_s, trouble))
+        return Exit(code=0, text=messages.succeeded_without_daemon(waited_s, trouble), is_outcome=True)
+    return Exit(code=0, text=messages.succeeded_alone(waited_s, trouble))
 
 
 def _knows_success(agent: Agent) -> bool:
@@ -458,10 +464,12 @@ def gives_up_at(agent: Agent) -> float | None:
     if trouble is None or not agent.no_processes:
         return None
     since = max(trouble.since, agent.idle_at)
+    store_until = kept_store.waits_until(agent) or 0.0
     if not agent.succeeded:
-        return since + agent.config.join_timeout_s
+        has_failed = agent.worker_group is not None and bool(agent.worker_group.failures)
+        return max(since + agent.config.join_timeout_s, store_until if has_failed else 0.0)
     if _knows_success(agent) or agent.config.exit_barrier_timeout_s is not None:
-        return max(since + success_wait_s(agent), signs.lingers_until(agent) or 0.0)
+        return max(since + success_wait_s(agent), signs.lingers_until(agent) or 0.0, store_until)
     return max(since, agent.signs.at if agent.away is not None else 0.0) + agent.config.join_timeout_s
 
 

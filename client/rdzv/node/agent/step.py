@@ -28,6 +28,7 @@ from rdzv.node.agent import (
     decisions,
     gate,
     hangs,
+    kept_store,
     late_seats,
     left_out,
     messages,
@@ -346,6 +347,10 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
     away = agent.away or Away(since=now, text=fact.text)
     is_news = OTHER_HOST in fact.text and OTHER_HOST not in away.text
     away = replace(away, text=fact.text, reported=away.reported and not is_news)
+    store_until = kept_store.waits_until(agent)
+    if agent.succeeded and store_until is not None and now < store_until and not agent.leaving_for_good:
+        line = LogLine(Topic.WAIT, messages.waits_for_record(fact.text, store_until - now), after_s=waits.ROUTINE_S)
+        return replace(agent, away=away), [line]
     if away.reported or now < away.since + AWAY_QUIET_S or agent.leaving_for_good:
         return replace(agent, away=away), []
     if agent.no_processes and not agent.succeeded:

@@ -32,6 +32,7 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
+from rendezvousd.common.calls import NO_LIMIT_MS
 from rendezvousd.common.checkpoints import NO_CHECKPOINTS
 from rendezvousd.common.explanations import about
 from rendezvousd.common.hosts import BadHost, Hosts, LostHost
@@ -365,6 +366,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         lacks_nodes=work.lacks_nodes,
+        store_kept_s=math.inf if work.store_kept_ms == NO_LIMIT_MS else work.store_kept_ms / 1000,
         pauses=read_pauses(work.pauses),
         checkpoints=read_checkpoints(work.checkpoints),
         awaits_save=one_line(work.awaits_save),

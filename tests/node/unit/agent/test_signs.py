@@ -1,5 +1,6 @@
 """What a node does while no daemon says that its round runs (Pause, Seat given away, Known success)."""
 
+import math
 import signal
 
 import pytest
@@ -15,9 +16,10 @@ from rdzv.node.agent.facts import (
     WorkersLooked,
     WorkersStarted,
 )
-from rdzv.node.agent.model import JobWork, Removed
-from rdzv.node.agent.orders import AskFirstNode, Exit, LookAtWorkers, PauseWorkers, Stop
+from rdzv.node.agent.model import Ended, JobWork, Removed
+from rdzv.node.agent.orders import AskFirstNode, Exit, LogLine, LookAtWorkers, PauseWorkers, Stop
 from rdzv.node.agent.step import wakes_at
+from rendezvousd.common.model import Outcome
 from rendezvousd.common.paths import Paths
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
 
@@ -163,3 +165,44 @@ def test_the_link_carries_the_success_to_all_members():
 
 def test_the_exit_barrier_gives_0_and_no_outcome():
     assert end_of(wait(finished(work=JobWork(), exit_barrier_timeout_s=300.0), 61)) == (0, False)
+
+
+def with_store(kept_s):
+    return JobWork(link=LINK.link, store_kept_s=kept_s)
+
+
+@pytest.mark.parametrize("barrier_s", [None, 5.0])
+@pytest.mark.parametrize(("kept_s", "waits_s", "code"), [(665.0, 665, 0), (math.inf, 600, 92)])
+def test_recorded_end_no_0_while_the_same_command_would_get_the_store(kept_s, waits_s, code, barrier_s):
+    node = finished(work=with_store(kept_s), exit_barrier_timeout_s=barrier_s)
+    answered(node, all_succeeded=True)
+    assert "a daemon must record its end" in only(node.receive(AWAY), LogLine).text
+    assert none(wait(node, waits_s - 1), Exit)
+    assert end_of(wait(node, 2)) == (code, code == 0)
+
+
+def test_recorded_end_a_daemon_that_returns_ends_the_wait():
+    node = finished(work=with_store(math.inf))
+    answered(node, all_succeeded=True)
+    wait(node, 300)
+    ended = Ended(outcome=Outcome.SUCCEEDED, exit_code=0, cause=None, may_exit=True)
+    assert end_of(node.desired_state(ended, watermark=1)) == (0, True)
+
+
+def test_recorded_end_an_outage_counts_from_its_beginning():
+    node = without_daemon(work=with_store(665.0))
+    wait(node, 3600, each=lambda: answered(node))
+    node.ended(0)
+    node.ended(1)
+    node.gone()
+    answered(node, all_succeeded=True)
+    assert end_of(wait(node, 61)) == (0, True)
+
+
+def test_recorded_end_a_failure_waits_too():
+    node = without_daemon(work=with_store(665.0))
+    node.ended(0, 7)
+    node.ended(1)
+    node.gone()
+    assert none(wait(node, 664), Exit)
+    assert end_of(wait(node, 2)) == (7, False)

@@ -91,6 +91,8 @@ LINES: dict[str, list[str]] = {
     "succeeded_without_daemon": [messages.succeeded_without_daemon(60, it) for it in ("", "etcd is out of space")],
     "succeeded_alone": [messages.succeeded_alone(60, "")],
     "outcome_unknown": [messages.outcome_unknown(600, "")],
+    "waits_for_record": [messages.waits_for_record(AWAY, 665)],
+    "success_not_recorded": [messages.success_not_recorded(600, "")],
     "paused": [WARNINGS + messages.paused(SEAT, 45)],
     "goes_on_after_pause": [messages.goes_on_after_pause(120)],
     "paused_for_good": [messages.left(LeaveRequested(signal=0, reason=messages.paused_for_good(600, HEAD)))],
