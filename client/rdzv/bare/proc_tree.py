@@ -8,6 +8,8 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+Families = dict[int, list[int]]
+
 
 def is_visible() -> bool:
     """Return whether /proc belongs to the PID namespace of this process. The pids of another namespace mean other
@@ -27,18 +29,18 @@ def children(pid: int) -> list[int]:
         with open(f"/proc/{pid}/task/{pid}/children", "rb") as file:
             return [int(word) for word in file.read().split()]
     except FileNotFoundError:  # a kernel without CONFIG_PROC_CHILDREN, or no such process
-        return _families().get(pid, [])
+        return families().get(pid, [])
 
 
-def descendants(root: int, without: Collection[int] = ()) -> list[int]:
+def descendants(root: int, without: Collection[int] = (), among: Families | None = None) -> list[int]:
     """Return the pids of all processes below `root`, including zombies, each after its own descendants. `without`:
-    leave out these processes and their descendants."""
-    families = _families()
+    leave out these processes and their descendants. `among`: a result of `families` that several calls share."""
+    among = families() if among is None else among
     found: list[int] = []
     level = [root]
     seen = {root, *without}  # pids may be reused during the scan, so there may be a cycle
     while level:
-        level = [child for parent in level for child in families.get(parent, ()) if child not in seen]
+        level = [child for parent in level for child in among.get(parent, ()) if child not in seen]
         seen.update(level)
         found += level
     found.reverse()
@@ -79,13 +81,13 @@ def name(pid: int) -> str:
         return ""
 
 
-def _families() -> dict[int, list[int]]:
+def families() -> Families:
     """Return parent pid → pids of its children. One pass over /proc takes about 20 us per process."""
-    families: dict[int, list[int]] = {}
+    found: Families = {}
     for name in os.listdir("/proc") if is_visible() else ():
         if name.isdecimal() and (fields := stat(int(name))):
-            families.setdefault(int(fields[1]), []).append(int(name))
-    return families
+            found.setdefault(int(fields[1]), []).append(int(name))
+    return found
 
 
 def stat(task: int | str) -> list[bytes]:

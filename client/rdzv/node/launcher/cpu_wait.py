@@ -12,7 +12,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.orders import LogLine
 
 SCHEDSTAT = "/proc/self/schedstat"  # nanoseconds on a CPU, nanoseconds of waiting for one, and a count
-LOOK_S, LOOKS_MAX = 1.0, 30
+LOOK_S, LOOKS_MAX = 5.0, 7
 LONG_S = 3.0  # a busy host delays a healthy launcher by less than a second in this time
 
 

@@ -6,6 +6,7 @@ import re
 import signal
 
 from rdzv.bare import proc_tree
+from rendezvousd.common.text_files import read_kernel_file
 
 _EXIT_CODE_FIELD = 49  # of /proc/PID/stat, counted from the state
 _SIGNAL_BITS = 0x7F
@@ -19,7 +20,8 @@ _PRINTED = {
 
 
 def is_dumping(pid: int) -> bool:
-    return proc_tree.status(pid).get("CoreDumping") == "1"
+    """This runs for each worker at each poll, so it parses no other field."""
+    return "\nCoreDumping:\t1\n" in read_kernel_file(f"/proc/{pid}/status")
 
 
 def fatal_signal(pid: int, output: str) -> int:

@@ -34,6 +34,8 @@ MOVED_BYTES = 64 << 10
 PYSPY_S = 0.8
 LOADERS_S = 2.2  # from the beginning until the last stack of a loader's process; the collector waits 2.5 s
 PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which gives EFAULT
+# With more runs of py-spy at once, none would end in time. Several may hang, each at a worker that waits for a disk.
+_TURNS = threading.Semaphore(max(8, len(os.sched_getaffinity(0))))
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
 LOADERS_MAX = 32
@@ -236,8 +238,7 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...], list[
     try:
         until = time.monotonic() + within_s
         for _ in range(PYSPY_TRIES):
-            left_s = until - time.monotonic()
-            done = subprocess.run(command, capture_output=True, timeout=left_s, check=False, env=variables)
+            done = _run_in_turn(command, variables, until)
             if b"(os error 14)" not in done.stderr:
                 break
         if done.returncode:
@@ -257,6 +258,17 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...], list[
     ]
     text = "\n\n".join("\n".join([thread.name, *thread.frames]) for thread in found)
     return text, innermost(found[0].frames), found
+
+
+def _run_in_turn(command: list[str], variables: dict[str, str], until: float) -> subprocess.CompletedProcess[bytes]:
+    """Raises TimeoutExpired, OSError."""
+    if not _TURNS.acquire(timeout=max(0.0, until - time.monotonic())):
+        raise subprocess.TimeoutExpired(command, 0.0)
+    try:
+        left_s = until - time.monotonic()
+        return subprocess.run(command, capture_output=True, timeout=left_s, check=False, env=variables)
+    finally:
+        _TURNS.release()
 
 
 def _too_slow(limit_s: float) -> str:

@@ -57,7 +57,7 @@ class OutsideProbe:
         self._last: Look | None = None
         self._printed: Hashable = None
 
-    def look(self) -> Seen:
+    def look(self, among: proc_tree.Families) -> Seen:
         """Return what the worker has done since the last call. It blocks, and does not disturb the worker."""
         stack: tuple[str, ...] = ()
         with suppress(NoStack):
@@ -66,7 +66,7 @@ class OutsideProbe:
         calls = self._page.recorder.ask().wait(QUICK_S) or ()
         counts = {call.group: call.number - call.pending for call in calls} or {"": _gloo_wake_ups(self._pid)}
         look = Look(
-            moved_bytes=self._traffic.moved_bytes(),
+            moved_bytes=self._traffic.moved_bytes(among),
             collectives=counts,
             new_places=self._trail.new_places,
             moves=self._trail.moves,
@@ -82,7 +82,8 @@ class OutsideProbe:
 
 def look_at(probes: Collection[OutsideProbe]) -> list[Seen]:
     """Blocks."""
-    return [probe.look() for probe in probes]
+    among = proc_tree.families()
+    return [probe.look(among) for probe in probes]
 
 
 class Sampler:

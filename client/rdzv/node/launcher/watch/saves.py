@@ -150,9 +150,11 @@ class Saves:
     async def run(self) -> None:
         while True:
             self.poll()
+            has_changed = self._changed.is_set()
             self._changed.clear()
             is_active = any(it.watch.is_saving(self._loop.time()) or it.replaces for it in self._workers.values())
-            await asyncio.sleep(REST_S)
+            if has_changed:
+                await asyncio.sleep(REST_S)
             with suppress(TimeoutError):
                 await aio.wait_for(self._changed.wait(), POLL_S if is_active else IDLE_S)
 

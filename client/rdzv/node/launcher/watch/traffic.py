@@ -50,9 +50,9 @@ class Traffic:
         self._stack_bytes = 0
         self._total = 0
 
-    def moved_bytes(self) -> int:
+    def moved_bytes(self, among: proc_tree.Families | None = None) -> int:
         """Return a number that exceeds all earlier results if the training has read or written since."""
-        children = list(self._children())
+        children = [it for it in proc_tree.descendants(self._pid, among=among) if self._belongs(it)]
         self._total += self._newly_carried(children)
         found = list(self._counts(children))
         earlier_stack_bytes = self._stack_bytes
@@ -83,9 +83,9 @@ class Traffic:
     def _is_followed(self, task: Path) -> bool:
         return _inner_id(task) == self._thread if self._thread else int(task.name) == self._pid
 
-    def _children(self) -> Iterator[int]:
-        """Return the processes that belong to the training."""
-        return (it for it in proc_tree.descendants(self._pid) if self._is_new(it) or self._is_loader(it))
+    def _belongs(self, child: int) -> bool:
+        """Return whether a process belongs to the training."""
+        return self._is_new(child) or self._is_loader(child)
 
     def _newly_carried(self, children: list[int]) -> int:
         """Return the bytes of their connections since the last call. Inherited ones belong to the worker."""
