@@ -61,7 +61,7 @@ class Case:
 
 def table(cases: Iterable[Case]) -> list[str]:
     """Return a Markdown table with the medians of both launchers. A title has the feature, "|", and the size."""
-    lines = ["| feature | size | `rdzvrun` | torchrun | ratio |", "| --- | --- | --- | --- | --- |"]
+    lines = ["| feature | size | ours | torchrun | ratio |", "| --- | --- | --- | --- | --- |"]
     for case in sorted(cases, key=lambda case: case.title.partition("|")[0]):
         medians = [case.median(side) for side in ("ours", case.peer) if side in case.values]
         cells = [f"{float(f'{value:.2g}'):g} {case.unit}".strip() for value in medians]

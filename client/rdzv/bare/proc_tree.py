@@ -20,6 +20,15 @@ def is_visible() -> bool:
         return False
 
 
+def has_idle_cpu() -> bool:
+    """Return whether the host has a processor with nothing to do at this moment, apart from the calling thread."""
+    try:
+        with open("/proc/loadavg", "rb") as file:
+            return int(file.read().split()[3].partition(b"/")[0]) <= (os.cpu_count() or 0)
+    except OSError:
+        return False
+
+
 def children(pid: int) -> list[int]:
     """Return the pids of the direct children of a single-threaded process, including zombies. A child that ends during
     the call may hide others, so an empty result is only final if none has ended since."""

@@ -2,6 +2,7 @@
 
 launchers.py  start, end, restarts, output, an idle node, the store and `--hosts`
 daemon.py     each command of rdzvctl, the dashboard's list, and silent jobs
+bare_forks.py  a restart without a launcher
 worker.py     the script that imports no torch
 store_worker.py  the script that calls the stores
 """

@@ -1,9 +1,5 @@
-"""The features of a daemon that serves one real job beside simulated ones, which have one node each.
+"""The features of a daemon that serves one real job beside simulated ones, which have one node each."""
 
-python -m tests.bench.features.daemon ENDPOINT JOBS     runs the simulated jobs
-"""
-
-import asyncio
 import contextlib
 import signal
 import subprocess
@@ -13,12 +9,11 @@ import urllib.request
 
 import psutil
 
-from rendezvousd.v1 import rendezvous_pb2 as pb
+from tests.bench import small_jobs
 from tests.bench.features.launchers import BOUND_S, IDLE_S, plain
 from tests.bench.harness import BenchFailed, command_path, cpu_percent, scenario, start_daemon, wait_for
 from tests.bench.sides import Ours
 from tests.support.ports import free_port
-from tests.support.wire.node import arrive, cast
 
 SIZES = (10, 1000)
 SILENT_AFTER_S = 45.0  # the leases have ended, and each job has had its alert
@@ -48,7 +43,6 @@ COMMANDS = (
     "remove remove{} --yes",
     "close close{} --yes",
 )
-VICTIMS = ("drain", "remove", "close")
 
 
 @contextlib.contextmanager
@@ -57,7 +51,7 @@ def serving(jobs):
     with scenario() as scene:
         ports = free_port(), free_port()
         daemon = start_daemon(scene, ports[0], f"--http=127.0.0.1:{ports[1]}")
-        nodes = scene.start("nodes", [sys.executable, "-m", __name__, f"127.0.0.1:{ports[0]}", str(jobs)])
+        nodes = scene.start("nodes", [sys.executable, "-m", small_jobs.__name__, f"127.0.0.1:{ports[0]}", str(jobs)])
         if not wait_for(lambda: "all run" in scene.log_of(nodes).read_text() or None, BOUND_S, nodes.poll):
             raise BenchFailed(scene.log_tails())
         yield scene, daemon, ports, nodes
@@ -68,7 +62,7 @@ def commands(add, repeat):
         with serving(jobs - 1) as (scene, _, (port, http_port), _):
             Ours(worker=plain(), port=port).node(scene, 0, "1", 2)
             scene.need_world(2, 0.0)
-            for turn in range(min(repeat, jobs // len(VICTIMS))):
+            for turn in range(min(repeat, jobs // len(small_jobs.VICTIMS))):
                 for command in COMMANDS:
                     line = [command_path("rdzvctl"), f"--endpoint=127.0.0.1:{port}", *command.format(turn).split()]
                     began = time.time()
@@ -91,29 +85,4 @@ def silent(add, _repeat):
             add("CPU of the daemon for silent jobs", f"{jobs:,} jobs", "%", "ours", percent)
 
 
-async def _job(make, number, running):
-    name = f"{VICTIMS[number % len(VICTIMS)]}{number // len(VICTIMS)}"
-    await asyncio.sleep(number / 100)
-    await arrive(node := make(name, name, "1"))
-    await node.assigned()
-    await node.hold(pb.RUNNING, 1)
-    running.put_nowait(name)
-    while True:
-        await asyncio.sleep(node.desired_state.heartbeat_ms / 1000)
-        await node.report()
-
-
-async def _jobs(endpoint, count):
-    running = asyncio.Queue()
-    async with cast(endpoint) as make:
-        jobs = asyncio.gather(*(_job(make, number, running) for number in range(count)))
-        for _ in range(count):
-            await running.get()
-        print("all run", flush=True)
-        await jobs
-
-
 FEATURES = {"rdzvctl": commands, "silent": silent}
-
-if __name__ == "__main__":
-    asyncio.run(_jobs(sys.argv[1], int(sys.argv[2])))

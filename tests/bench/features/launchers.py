@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -16,8 +17,8 @@ from tests.bench.sides import Ours, Torchrun
 
 BOUND_S = 180.0
 SIDES = (Torchrun, Ours)
-SETTLE_S = 25.0  # until a launcher has done what follows a start
-IDLE_S = 20.0
+SETTLE_S = 15.0  # until a launcher has done what follows a start
+IDLE_S = 30.0  # a launcher looks at silent workers once in this time
 SSH = '#!/bin/sh\nfor command; do :; done\nexec sh -c "$command"\n'
 
 
@@ -73,13 +74,25 @@ def restarts(add, repeat):
                 add("restart", size, "s", side.name, real_scripts.kill_worker(scene, workers * nodes))
 
 
+def floor(add, repeat):
+    kills, program = 2 * repeat + 1, str(Path(__file__).with_name("bare_forks.py"))
+    with scenario() as scene:
+        scene.launch("forks", [sys.executable, program, str(kills + 1), str(PROBE), str(scene.events_file)])
+        scene.need_world(2, 0.0)
+        for _ in range(kills):
+            time.sleep(scenarios.CALM_S)
+            add("restart without a launcher", "2 workers with torch", "s", "ours", real_scripts.kill_worker(scene))
+
+
 def trainers(add, repeat):
-    for _, make in itertools.product(range(repeat), SIDES):
+    for (workers, size), _, make in itertools.product(((1, "1 worker"), (2, "2 workers")), range(repeat), SIDES):
         with scenario() as scene:
-            real_scripts.start_job(side := make(worker=real_scripts.WORKLOADS["trainer"]), scene, workers=2)
-            add("restart", "Trainer, right after its first step", "s", side.name, real_scripts.kill_worker(scene, 2))
-            real_scripts.settle(side)
-            add("restart", "Trainer, later", "s", side.name, real_scripts.kill_worker(scene, 2))
+            real_scripts.start_job(side := make(worker=real_scripts.WORKLOADS["trainer"]), scene, workers=workers)
+            taken_s = real_scripts.kill_worker(scene, workers)
+            add("restart of Trainer after its first step", size, "s", side.name, taken_s)
+            if workers > 1:
+                real_scripts.settle(side)
+                add("restart of Trainer", size, "s", side.name, real_scripts.kill_worker(scene))
 
 
 def output(add, repeat):
@@ -142,6 +155,7 @@ def hosts(add, repeat):
 FEATURES = {
     "start": starts_and_ends,
     "restart": restarts,
+    "floor": floor,
     "trainer": trainers,
     "output": output,
     "idle": idle,

@@ -10,6 +10,7 @@ import os
 import signal
 import time
 
+from .. import proc_tree
 from ..kill_tree import send
 from ..wire import Gone
 from .head_start import HeadStart
@@ -43,6 +44,7 @@ class Warming:
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
         self._hooks: list[str] = []
         self.has_run = self._has_guessed = False
+        self._may_hurry: bool = plan.get("has_free_cpu", False)  # the first lesson may run beside the first workers
         self._rests_until = 0.0
         self._turn_at = 0.0  # the nodes of a job take turns, because they may read from one file server
         self._generation = self._failures = 0
@@ -57,8 +59,8 @@ class Warming:
         if not self.has_run and not self._has_guessed and self._source_at == NEVER:
             self._source_at = time.monotonic() + self._plan.get("stagger_s", 0.0)
 
-    def worker_starts(self) -> None:
-        self.has_run, self._source_at = True, NEVER
+    def worker_starts(self, hooks: list[str]) -> None:
+        self.has_run, self._source_at, self._hooks = True, NEVER, hooks
         self._named_at = time.monotonic() + self._plan["later_s"]
         if self._has_guessed:  # little is left to learn, and the whole job waits for the set-up of these workers
             self._rests_until = time.monotonic() + PATIENCE * self._plan["calm_s"]
@@ -209,13 +211,18 @@ class Warming:
             return True
         if not had_news:
             self._turn_at = now + self._plan.get("stagger_s", 0.0)
-        if self._has_guessed and self._lesson.has_news:  # the values of variables are known now
-            self._has_guessed = False
-            self._lesson.left_out.clear()
+        if self._may_hurry and self.workers.has_framework:
+            self._may_hurry = False
+            # It needs no turn, because it reads the files that the workers read.
+            if not self._generation and proc_tree.has_idle_cpu():
+                self._source_at = now
         return False
 
     def advance(self, now: float, in_use: Zygote | None, *, is_round: bool) -> None:
         """Do what is due. `is_round`: workers run, and no stop is in progress."""
+        if self._has_guessed and self._lesson.has_news:  # the values of variables are known now
+            self._has_guessed = False
+            self._lesson.left_out.clear()
         if now >= self._named_at and not is_round:
             self._named_at = NEVER  # the next worker sets it again
         if self._task["is_slow"] and now >= self._learns_at():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from .preload.import_log import LogReader
+from .preload.tested import FRAMEWORKS
 from .zygote_process import NEVER
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -50,6 +51,11 @@ class WorkerImports:
     def has_unread_ends(self) -> bool:
         """Whether a worker has ended with imports that the lesson does not have yet."""
         return bool(self._ended)
+
+    @property
+    def has_framework(self) -> bool:
+        """Whether a worker has begun to import one."""
+        return any(name in it.log.imported.names for it in self._workers.values() for name in FRAMEWORKS)
 
     def open(self, ident: int, generation: int) -> int:
         """Return the descriptor for a worker's log. `generation`: of its zygote. Raises OSError."""

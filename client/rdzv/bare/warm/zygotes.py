@@ -238,7 +238,7 @@ class Zygotes:
                 if order.is_worker:
                     self._restarts = 0
                     self._reserves.plan()
-                    self._warming.worker_starts()
+                    self._warming.worker_starts(order.body["hooks"])
             elif order.withdrawn or text not in (b"", CHANGED):
                 self._owner.fail(order, "stopped before it was started" if order.withdrawn else text.decode())
             else:

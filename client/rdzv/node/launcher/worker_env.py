@@ -15,6 +15,7 @@ from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli import services
+from rdzv.node.cli.confines import cpu_count
 from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
 from rdzv.node.cli.script_source import uses_only_stdlib
@@ -240,6 +241,7 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         learns=options.learns_imports,
         vouched=options.learn_packages,
         stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
+        has_free_cpu=cpu_count() > options.nproc_per_node,
         varies=varies,
         # Most failures take one worker, and the others of the node stay.
         reserves=int(in_process),

@@ -35,6 +35,7 @@ class ZygotePlan:
     learns: bool = False  # also import what the workers import, ...
     calm_s: float = 2.0  # ... when they have imported nothing new for this long, ...
     stagger_s: float = 0.0  # ... and this much later, because all nodes may read from one file server
+    has_free_cpu: bool = False  # beside the workers; then a framework is learned at once, from the script's source
     worth_s: float = 0.05  # learn a second time only if the new imports take a worker this long
     learn_limit_s: float = 300.0  # leave out a learned module whose import takes longer
     vouched: tuple[str, ...] = ()  # packages to learn besides the tested ones

@@ -42,16 +42,16 @@ def test_all_restarts_share_one_limit_of_their_wait(imports_s, least_s, limit_s)
 class Node:
     """The spawner's side of learning, with one worker that has started at 0 and with stand-ins for zygotes."""
 
-    def __init__(self):
-        plan = ZygotePlan(worker_argv=(), env={}, modules=(), later=("named",), learns=True, stagger_s=3.0)
+    def __init__(self, **more):
+        plan = ZygotePlan(worker_argv=(), env={}, modules=(), later=("named",), learns=True, stagger_s=3.0, **more)
         self.now = 0.0
         self.tasks = []
         self.warming = warming.Warming(asdict(plan), id)
-        self.in_use = Mock(ready=True, generation=0, fork_warm_zygote=self._fork)
+        self.in_use = Mock(ready=True, generation=0, took_s=1.0, fork_warm_zygote=self._fork)
 
     def start(self):
         self.log = LogWriter(os.dup(self.warming.workers.open(1, 0)))
-        self.warming.worker_starts()
+        self.warming.worker_starts(["hook"])
 
     def _fork(self, task):
         self.tasks.append(task)
@@ -68,8 +68,8 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch):
-    node = Node()
+def node(monkeypatch, request):
+    node = Node(**getattr(request, "param", {}))
     for module in (warming, worker_imports):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: node.now))
     node.start()
@@ -101,3 +101,34 @@ def test_a_new_module_in_each_of_many_rounds_causes_few_lessons(node):
     node.imports("costly", 5)
     node.run(6)
     assert node.tasks[-1]["steps"][-1][0] == "costly"
+
+
+FREE = {"has_free_cpu": True}
+
+
+@pytest.mark.parametrize(
+    ("node", "is_idle", "module", "at_once"),
+    [
+        (FREE, True, "transformers", True),
+        (FREE, False, "transformers", False),
+        (FREE, True, "torch._dynamo", False),
+        ({}, True, "transformers", False),
+    ],
+    indirect=["node"],
+)
+def test_only_a_free_processor_learns_a_framework_beside_the_first_workers(node, monkeypatch, is_idle, module, at_once):
+    monkeypatch.setattr(warming.proc_tree, "has_idle_cpu", lambda: is_idle)
+    node.log._write(f"B\t{module}\t")
+    node.run(1)
+    assert [(task["reads_source"], task["hooks"]) for task in node.tasks] == [(True, ["hook"])] * at_once
+
+
+@pytest.mark.parametrize("node", [FREE], indirect=True)
+def test_a_guess_that_ends_after_the_workers_imports_leaves_nothing_out_for_good(node, monkeypatch):
+    monkeypatch.setattr(warming.proc_tree, "has_idle_cpu", lambda: True)
+    node.imports("transformers", 5)
+    node.run(10)
+    node.warming.zygote.left_out = {"transformers": ["transformers", "reads a variable that is not known yet"]}
+    node.warming.take_ready()
+    node.warming.advance(node.now, node.in_use, is_round=True)
+    assert [(task["reads_source"], task["left_out"]) for task in node.tasks] == [(True, {}), (False, {})]

@@ -22,6 +22,8 @@ _PACKAGES = """
     sklearn tensorboard tiktoken timm tokenizers torch torchdata torchmetrics torchtitan torchvision tqdm transformers
     trl tyro wandb yaml rdzv"""
 TESTED = frozenset(_PACKAGES.split())
+# Their imports take so long that a zygote which waits for the end of them is not ready at the first step.
+FRAMEWORKS = frozenset(("deepspeed", "lightning", "pytorch_lightning", "torchtitan", "transformers"))
 # Slow modules that a package imports during each training. The source of a script does not show them.
 IMPORTED_LATE = ("deepspeed.runtime.zero.muon.muon_optimizer",)  # ZeRO imports it for any optimizer
 # Module → optional packages that it imports during each training.
