@@ -299,7 +299,6 @@ class _Attempt:
             if states.chosen is not None and former != found.identity.output:
                 chosen = replace(chosen, former_output=former)
             if found.stem is not None and found.match.estimates:
-                _explain_estimate(found)
                 chosen = replace(chosen, estimates=found.match.estimates)
                 found = replace(found, identity=found.identity.with_estimates(chosen.estimates))
             chosen = replace(chosen, record=_first_record(home, self._request, found, states, self._launchers))
@@ -537,12 +536,6 @@ def _does(request: Request) -> str:
     return f"has chosen {request.path}" if request.path else "starts afresh"
 
 
-def _explain_estimate(found: _Found) -> None:
-    kept = listed([f"{name} = {value}" for name, value in found.match.estimates.items()])
-    length = found.identity.settings[LENGTH]
-    launcher_link.log_on_rank_0(f"the script now sets {LENGTH} to {length}, and the training keeps its {kept}")
-
-
 def _explain_new(folder: Folder, request: Request, found: _Found) -> None:
     """Name the rescue beside which a new training begins, if there is one."""
     if found.stem is not None or found.is_blind:
@@ -606,6 +599,10 @@ def _explain(
             f"the loop's `{exempt[0]}` has another value than at the saved step, and counts as a time or a drawn seed. "
             "If this is another run of a sweep, loop over the names of the runs too"
         )
+    if found.stem is not None and match.estimates:
+        kept = listed([f"{name} = {value}" for name, value in match.estimates.items()])
+        length = found.identity.settings[LENGTH]
+        launcher_link.log_on_rank_0(f"the script now sets {LENGTH} to {length}, and the training keeps its {kept}")
 
 
 def _asked(request: Request, *, is_needed: bool) -> Asked:

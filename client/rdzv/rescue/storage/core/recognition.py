@@ -23,6 +23,7 @@ EDITED = "its script was edited"
 COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
 COUNTED = 100  # seeds below this, or closer to each other, come from a list or a range
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
+_OF_SCHEDULE = re.compile("(?!optimizer).*(steps|epochs|iters|warmup)")
 _OF_SEED = re.compile("seed|random_state")
 # A time, a long id or a version of a logger.
 STAMP = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d")
@@ -153,9 +154,8 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
 
 def is_alike(new: Identity, match: Match) -> bool:
     """Return whether a training has the settings and the data of the one that it continues."""
-    return (
-        match.known is not None and not match.difference and not _differing(new.details, match.known.identity.details)
-    )
+    known = match.known
+    return known is not None and not match.difference and not _differing(new.details, known.identity.details)
 
 
 def has_twin(new: Identity, earlier: Sequence[Identity]) -> bool:
@@ -248,10 +248,12 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         if unedited.is_same:
             return replace(unedited, difference=unedited.difference or EDITED)
         edited = unedited.difference
+    is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
+    if is_resized:
+        new = replace(new, settings={name: it for name, it in new.settings.items() if not _OF_SIZE.search(name)})
     if estimates := _earlier_estimates(new, known):
         return Match(known=known, is_same=True, is_own=True, estimates=estimates)
-    is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
-    names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
+    names = _differing(new.settings, old.settings)
     if known.is_of_this_job and is_in_order and not known.has_ended:  # a script may take its seed from the clock
         names = [it for it in names if not _OF_SEED.search(it) or not _is_same_folder(new, old)]
     settings = listed([f"{it} is {new.settings[it]} and not {old.settings[it]}" for it in names]) if names else ""
@@ -261,9 +263,9 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         is_same = old.output == new.output and (is_in_order or is_moved) and asks_newest
         return Match(known=known, is_same=is_same, difference=settings or edited)
     other = _other_than_ended(new, known) if known.has_ended else _other_than_interrupted(new, old)
-    # At another size, a script may also scale its learning rate or its steps.
+    # At another size, a script may also scale its learning rate. A restore sets that back, but not the schedule.
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
-    is_same = not other and (not settings or may_scale)
+    is_same = not other and (not settings or (may_scale and not any(map(_OF_SCHEDULE.match, names))))
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
 
 
@@ -309,7 +311,7 @@ def _earlier_estimates(new: Identity, known: Known) -> dict[str, int]:
     """
     old = known.identity
     is_interrupted = known.is_of_this_job and known.is_of_this_submission and known.has_state and not known.has_ended
-    is_same_call = bool(new.call) and (new.call, new.order, new.world_size) == (old.call, old.order, old.world_size)
+    is_same_call = bool(new.call) and (new.call, new.order) == (old.call, old.order)
     return new.earlier_estimates(old) if is_interrupted and is_same_call and _is_same_folder(new, old) else {}
 
 

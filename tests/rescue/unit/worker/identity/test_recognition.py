@@ -319,6 +319,29 @@ def test_only_an_interrupted_training_of_this_submission_keeps_its_length(change
     assert found(estimating(21), known(estimating(20), **change)) is None
 
 
+@pytest.mark.parametrize("batch", ["8", "16"])
+def test_a_resized_training_keeps_its_estimate_too(batch):
+    new = replace(estimating(30, batch=batch), world_size=1)
+    match = recognise(new, [known(estimating(29))], asks_newest=False)
+    assert (match.is_own, match.estimates) == (True, {"max_steps": 29})
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize(
+    "name", ["max_steps", "hparams.total_steps", "training.steps", "max_epochs", "num_train_epochs", "warmup_steps"]
+)
+def test_a_resize_explains_no_other_schedule(name, has_ended):
+    old = known(replace(FIRST, call="line 9", settings={name: "100"}), has_ended=has_ended)
+    match = recognise(replace(old.identity, world_size=1, settings={name: "200"}), [old], asks_newest=False)
+    assert (match.is_same, match.difference) == (False, f"{name} is 200 and not 100")
+
+
+@pytest.mark.parametrize("name", ["learning_rate", "gradient_accumulation_steps", "optimizer.warmup_steps"])
+def test_a_resized_training_of_the_same_length_may_scale_what_a_restore_sets_back(name):
+    new = replace(estimating(20, **{name: "2"}), world_size=1)
+    assert recognise(new, [known(estimating(20, **{name: "1"}))], asks_newest=False).is_own
+
+
 def test_the_training_with_the_same_length_comes_first():
     moved = known(replace(estimating(21), order=2), "moved")
     assert found(estimating(21), known(estimating(20)), moved) == "moved"
