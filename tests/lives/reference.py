@@ -68,7 +68,7 @@ class _PlainJob:
     def _answer(self, report):
         stop = self._stop
         if stop and report.training == stop.training:
-            if report.place == "finished" or (report.place == "begin" and report.step > stop.step):
+            if report.place == "finished" or (report.place == "begin" and report.step > max(stop.step, stop.reached)):
                 self._stopped_ranks.add(report.rank)
                 self._has_ended.wait()
                 return None

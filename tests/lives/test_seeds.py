@@ -63,6 +63,13 @@ SHRUNK = {
         (Event("empty_rescue_folder", 0, 14, "gradients"), Event("kill_worker", 0, 18, "gradients")),
         interval=LONG_INTERVAL,
     ),
+    "file of lost steps after an early stop": Life(
+        Program("trainer").plus("evaluation_first").plus("early_stopping").plus("own_resume").plus("metrics_in_json"),
+        (Event("sigterm_launchers", 0, 19, "gradients"), Event("delete_rescues")),
+    ),
+    "estimated length at another size": Life(
+        Program("trainer").plus("estimated_length"), (Event("lose_warned_host", 0, 20, "updated", 1),), nodes=2
+    ),
 }
 
 

@@ -32,7 +32,8 @@ def problems_of_results(jobs, program, reference):
         # Under torchrun too, a script that starts again leaves the files of its earlier tries.
         has_leftovers = len(own) > program.trainings or program.has("new_folder") or program.has("stop")
         has_leftovers |= program.driver == "lightning" and any(job.has_new_settings for job in jobs)  # as `-v1`
-        differences += _of_files(map(reference, ways), jobs, has_leftovers)
+        references = itertools.chain(map(reference, ways), _interrupted_alike(ways, stretches, reference))
+        differences += _of_files(references, jobs, has_leftovers)
     console = "".join(job.console for job in jobs)
     kinds = frozenset(History(jobs).kinds())
     return [Problem(rule, f"{text}, in the run `{jobs[-1].run}`", console, kinds) for rule, text in differences]
@@ -51,6 +52,28 @@ def _ways_back(own, program):
         yield (fresh, *subset)
     if program.driver == "trainer" and any(start.world != fresh.world for start in resumes):
         yield (fresh, *(start._replace(world=fresh.world) for start in resumes))  # we keep its global batch
+
+
+def _interrupted_alike(ways, stretches, reference):
+    """Yield the plain runs that train as far as the job did, before they go back to the same checkpoints.
+
+    A script that ends early after its resume leaves the files of those steps, under torchrun too.
+    """
+    reached = {}
+    furthest = {}
+    for stretch in stretches:
+        training = stretch.start.training
+        if start := stretch.own_start():
+            reached[start[:2]] = furthest.get(training, 0)
+        furthest[training] = max([furthest.get(training, 0), *stretch.weights])
+    # A fault may have come between the last update and the files of its step.
+    for (fresh, *resumes), unfinished in itertools.product(ways, (0, 1)):
+        starts = [start._replace(reached=reached[start[:2]] - unfinished) for start in resumes]
+        if any(start.reached > start.step for start in starts):
+            plain = reference((fresh, *starts))
+            loaded = {stretch.start[:2] for job in plain for stretch in stretches_of(job)}
+            if all(start[:2] in loaded for start in starts):
+                yield plain
 
 
 def _ends(jobs, training):

@@ -16,6 +16,7 @@ class Start(NamedTuple):
     step: int = 0
     world: int = 2
     round: int = 1
+    reached: int = 0  # the script had trained up to this step before, if that is beyond its checkpoint
 
 
 @dataclass
