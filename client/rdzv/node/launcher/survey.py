@@ -72,6 +72,7 @@ class Survey:
         self._describing: asyncio.Task[None] | None = None
         self._described_at = 0.0
         self._code: dict[str, tuple[str, int]] = {}  # the last digest of each part, and its round
+        self._compared = ""  # the last round whose code was compared
         self._own = Paths(node_name=options.node_name, key=secrets.token_hex(8))
         self._responder = Responder(self._own.key, self._checked_by, answer)
         self._finding: tuple[str, asyncio.Task[None]] | None = None  # with the address for which it was started
@@ -97,10 +98,12 @@ class Survey:
         group, desired = now.worker_group, now.desired_state
         if now.offer is not None and asyncio.get_running_loop().time() >= self._described_at + WAITING_S:
             self._describing = self._describe()
+        if group is not None and group.started_at is not None and group.round_uid != self._compared:
+            self._compared = group.round_uid  # only now, because its thread would slow the start down
+            self._tasks.create_task(self._compare_code(group.assignment.round))
         if group is None or desired is None or group.round_uid == self._round_uid:
             return
         self._round_uid, self._neighbours, self._has_workers = group.round_uid, desired.neighbours, False
-        self._tasks.create_task(self._compare_code(group.assignment.round))
         for peer in desired.neighbours:
             if peer.key not in self._passed:
                 self._tasks.create_task(self._check(peer, agent, group.round_uid))
