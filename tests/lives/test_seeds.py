@@ -22,9 +22,9 @@ RIGHT += (1799170626, 1799170672)  # a stream of Lightning at another size; an e
 RIGHT += (7000, 7007)  # `betas` from a sharded checkpoint; a job that ends in place of stepping aside again
 # Only `.ci/run slow` runs these.
 SLOW = (11, 27, 62, 72, 161, 212, 258, 272, 294, 335, 402, 512, 20, 41, 175, 229, 305, 373, 1799170626, 1799170672)
-SLOW += (7000, 7007)
+SLOW += (7000, 7007, 9016)
 # The rules that each seed breaks, and the fault behind that.
-WRONG = {}
+WRONG = {9016: ("hangs", "a new node cannot join a running job whose --rescue-from=PATH has been deleted")}
 OWN_CHECKPOINTS = {
     f"{driver}-{habit}": Program(driver).plus("dropout").plus("own_resume").plus(habit)
     for driver in DRIVERS.split()
@@ -97,7 +97,10 @@ def trials(request):
 
 def expected_failure(seed):
     _, fault = WRONG[seed]
-    return pytest.param(seed, marks=pytest.mark.xfail(reason=fault, raises=KnownFault, strict=True))
+    marks = [pytest.mark.xfail(reason=fault, raises=KnownFault, strict=True)]
+    if seed in SLOW:
+        marks.append(pytest.mark.slow)
+    return pytest.param(seed, marks=marks)
 
 
 @pytest.mark.parametrize(
