@@ -50,6 +50,11 @@ def check(agent: Agent, now: float) -> Step:
     return _run_command(agent, gate)
 
 
+def check_again(agent: Agent) -> Agent:
+    """Return the agent whose offer waits for a new check, because workers without a round have ended."""
+    return replace(agent, gate=replace(agent.gate, is_known=False, is_running=False, again_at=0.0))
+
+
 def due_at(agent: Agent) -> float | None:
     """Return when the next check begins. None: it waits for a fact."""
     return agent.gate.again_at if agent.has_checks and _is_free(agent) and not agent.gate.is_running else None

@@ -12,7 +12,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import messages, survivors
+from rdzv.node.agent import gate, messages, survivors
 from rdzv.node.agent.facts import RoundFact, SpawnFailed, WorkerEnded, WorkersGone
 from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, DesiredState, LoopPhase, Waiting
 from rdzv.node.agent.orders import Dismiss, LogLine, Order, Spawn, Stop, Topic
@@ -63,6 +63,7 @@ def seated(agent: Agent) -> Agent:
 def apply(agent: Agent, fact: RoundFact) -> Step:
     """Return the agent after a fact about the workers of the present set-up."""
     if isinstance(fact, WorkersGone):
+        agent = agent if delays_seat(agent) else gate.check_again(agent)
         return replace(agent, set_up=replace(agent.set_up, uid="", is_stopping=False)), []
     if agent.set_up.is_stopping or agent.leaving_for_good or not isinstance(fact, WorkerEnded | SpawnFailed):
         return agent, []

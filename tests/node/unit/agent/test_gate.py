@@ -3,9 +3,9 @@
 import pytest
 
 from rdzv.node.agent import gate
-from rdzv.node.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped
+from rdzv.node.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped, WorkerEnded, WorkersGone
 from rdzv.node.agent.hardware import GpuReading, Reading
-from rdzv.node.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand
+from rdzv.node.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand, Spawn
 from rdzv.node.agent.step import report, wakes_at
 from rdzv.node.cli.options import Options
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
@@ -52,6 +52,18 @@ def test_the_offer_waits_for_the_check_and_the_store_does_not():
     assert (report(node.agent).offer, report(node.agent).health.is_checking) == (None, True)
     node.read(gpu())
     assert report(node.agent).offer is not None
+
+
+def test_a_check_also_follows_the_end_of_workers_that_set_up_without_a_round():
+    node = Node(in_process=True, late_seats=True)
+    node.read(gpu())
+    uid = only(node.desired_state(GATHERING, valid="r1", watermark=1), Spawn).assignment.round_uid
+    node.opened()
+    node.receive(WorkerEnded(round_uid=uid, local_rank=0, exit_code=1, signal=0, at=node.now))
+    assert only(node.receive(WorkersGone(round_uid=uid)), ReadHardware)
+    assert report(node.agent).offer is None
+    node.read(gpu(trouble="is lost"))
+    assert node.findings
 
 
 def test_the_first_report_of_the_end_of_its_workers_says_that_it_checks():
