@@ -20,13 +20,13 @@ def is_visible() -> bool:
         return False
 
 
-def has_idle_cpu() -> bool:
-    """Return whether the host has a processor with nothing to do at this moment, apart from the calling thread."""
+def idle_s() -> float:
+    """Return for how long the processors of the host have had nothing to do, in sum. 0: unknown."""
     try:
-        with open("/proc/loadavg", "rb") as file:
-            return int(file.read().split()[3].partition(b"/")[0]) <= (os.cpu_count() or 0)
+        with open("/proc/stat", "rb") as file:
+            return sum(map(int, file.readline().split()[4:6])) / os.sysconf("SC_CLK_TCK")  # idle, and waiting for I/O
     except OSError:
-        return False
+        return 0.0
 
 
 def children(pid: int) -> list[int]:

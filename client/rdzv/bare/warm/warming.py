@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from ..wire import Body
 
 FAILURES_MAX = 20  # warm zygotes in a row that end before they are ready; then learning ends
+IDLE_SHARE = 0.5  # of one processor since the start of the workers; then no other job needs it
 
 
 class Warming:
@@ -45,6 +46,7 @@ class Warming:
         self._hooks: list[str] = []
         self.has_run = self._has_guessed = False
         self._may_hurry: bool = plan.get("has_free_cpu", False)  # the first lesson may run beside the first workers
+        self._start = 0.0, 0.0  # when the last worker has started, and the host's idle time until then
         self._rests_until = 0.0
         self._turn_at = 0.0  # the nodes of a job take turns, because they may read from one file server
         self._generation = self._failures = 0
@@ -61,6 +63,8 @@ class Warming:
 
     def worker_starts(self, hooks: list[str]) -> None:
         self.has_run, self._source_at, self._hooks = True, NEVER, hooks
+        if self._may_hurry:
+            self._start = time.monotonic(), proc_tree.idle_s()
         self._named_at = time.monotonic() + self._plan["later_s"]
         if self._has_guessed:  # little is left to learn, and the whole job waits for the set-up of these workers
             self._rests_until = time.monotonic() + PATIENCE * self._plan["calm_s"]
@@ -213,9 +217,9 @@ class Warming:
             self._turn_at = now + self._plan.get("stagger_s", 0.0)
         if self._may_hurry and self.workers.has_framework:
             self._may_hurry = False
-            # It needs no turn, because it reads the files that the workers read.
-            if not self._generation and proc_tree.has_idle_cpu():
-                self._source_at = now
+            started_at, idle_s = self._start
+            if not self._generation and proc_tree.idle_s() - idle_s >= IDLE_SHARE * (now - started_at):
+                self._source_at = now  # it needs no turn, because it reads the files that the workers read
         return False
 
     def advance(self, now: float, in_use: Zygote | None, *, is_round: bool) -> None:

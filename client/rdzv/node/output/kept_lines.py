@@ -65,7 +65,7 @@ class KeptLines:
     def feed(self, stream: int, chunk: bytes) -> None:
         data = self._unfinished.get(stream, b"") + chunk
         *lines, rest = data.rsplit(b"\n", LINES_MAX + 1)  # the first piece may have several lines
-        mark = data.rfind(_MARK, 0, len(data) - len(rest))
+        mark = data.rfind(_MARK, 0, len(data) - len(rest)) if _MARK in data else -1  # backwards is much slower
         kept = lines[-LINES_MAX:]
         if max(map(len, kept), default=0) > LINE_BYTES:
             kept = [line if len(line) <= LINE_BYTES else _bounded(line) for line in kept]

@@ -29,7 +29,7 @@ class Tail:
 
     def feed(self, chunk: bytes, now: float) -> None:
         data = self.last + chunk
-        if (at := data.rfind(_MARK, max(0, len(self.last) - len(_MARK) + 1))) >= 0:
+        if _MARK in data and (at := data.rfind(_MARK, max(0, len(self.last) - len(_MARK) + 1))) >= 0:
             self._head, self._since_mark = data[at : at + HEAD_BYTES], len(data) - at
             self._marked_at, self._late = now, 0
         elif self._head:

@@ -48,6 +48,7 @@ class Writer:
         """`may_drop`: treat the reader like a terminal. `on_loss` gets the first value of `loss`, in any thread."""
         self._fd = fd
         self.is_terminal = os.isatty(fd)
+        self._write_max = None if os.path.isfile(fd) else WRITE_MAX  # after each call the thread waits for the GIL
         self._may_drop = self._drops = may_drop or self.is_terminal
         self._on_loss = on_loss
         self.loss = ""  # why a pipe or a file lacks output of the workers; empty: it has all, or its reader has left
@@ -206,7 +207,7 @@ class Writer:
     def _write(self, data: memoryview) -> None:
         while data:
             try:
-                data = data[os.write(self._fd, data[:WRITE_MAX]) :]
+                data = data[os.write(self._fd, data[: self._write_max]) :]
                 self._written += 1
             except BlockingIOError:  # another process has made the shared descriptor non-blocking
                 waiter = select.poll()

@@ -45,6 +45,7 @@ class Node:
     def __init__(self, **more):
         plan = ZygotePlan(worker_argv=(), env={}, modules=(), later=("named",), learns=True, stagger_s=3.0, **more)
         self.now = 0.0
+        self.idle_share = 1.0
         self.tasks = []
         self.warming = warming.Warming(asdict(plan), id)
         self.in_use = Mock(ready=True, generation=0, took_s=1.0, fork_warm_zygote=self._fork)
@@ -72,6 +73,7 @@ def node(monkeypatch, request):
     node = Node(**getattr(request, "param", {}))
     for module in (warming, worker_imports):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: node.now))
+    monkeypatch.setattr(warming.proc_tree, "idle_s", lambda: 1000 + node.idle_share * node.now)
     node.start()
     yield node
     node.warming.workers.close(1)
@@ -116,16 +118,15 @@ FREE = {"has_free_cpu": True}
     ],
     indirect=["node"],
 )
-def test_only_a_free_processor_learns_a_framework_beside_the_first_workers(node, monkeypatch, is_idle, module, at_once):
-    monkeypatch.setattr(warming.proc_tree, "has_idle_cpu", lambda: is_idle)
+def test_only_a_free_processor_learns_a_framework_beside_the_first_workers(node, is_idle, module, at_once):
+    node.idle_share = 0.9 if is_idle else 0.3
     node.log._write(f"B\t{module}\t")
     node.run(1)
     assert [(task["reads_source"], task["hooks"]) for task in node.tasks] == [(True, ["hook"])] * at_once
 
 
 @pytest.mark.parametrize("node", [FREE], indirect=True)
-def test_a_guess_that_ends_after_the_workers_imports_leaves_nothing_out_for_good(node, monkeypatch):
-    monkeypatch.setattr(warming.proc_tree, "has_idle_cpu", lambda: True)
+def test_a_guess_that_ends_after_the_workers_imports_leaves_nothing_out_for_good(node):
     node.imports("transformers", 5)
     node.run(10)
     node.warming.zygote.left_out = {"transformers": ["transformers", "reads a variable that is not known yet"]}
