@@ -62,7 +62,7 @@ benchmarks:
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
-  features    each feature through its interface, small and large, with torchrun; prints the table of the manual
+  features    each feature through its interface, small and large, with torchrun; prints the figures of the manual
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
   peers       worker SIGKILL -> first step of a bare script and of Trainer; with torchrun and NVRx's ft_launcher
   compiled    a killed worker, and a killed host with a cold spare -> first step of a compiled model; the same peers

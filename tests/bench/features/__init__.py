@@ -14,7 +14,7 @@ FEATURES = launchers.FEATURES | daemon.FEATURES
 
 
 def run(repeat, names):
-    """Measure these features, print the table of the manual, and return the cases."""
+    """Measure these features, print their table, and return the cases."""
     cases = {}
 
     def add(feature, size, unit, side, value):
