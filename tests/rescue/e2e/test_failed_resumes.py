@@ -38,6 +38,23 @@ for step, _ in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(
     if step == 2:
         torch.save("trained", "best.pt")
 """
+TRAINER = """
+import os, sys, torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, rows):
+        step = trainer.state.global_step
+        print("it step", step, "at rate", trainer.optimizer.param_groups[0]["lr"], flush=True)
+        assert step < 5 or is_later
+        return {"loss": super().forward(rows).square().mean()}
+torch.manual_seed(0)
+is_later = os.path.exists("out")
+arguments = transformers.TrainingArguments(
+    "out", max_steps=int(sys.argv[1]), learning_rate=float(sys.argv[2]), lr_scheduler_type="constant",
+    save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True,
+)
+trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"rows": torch.ones(1)}] * 99)
+trainer.train(resume_from_checkpoint=is_later)
+"""
 
 
 def start(jobs, name, *arguments, folder="run", **env):
@@ -128,7 +145,17 @@ def test_a_mended_script_continues_from_the_rescue_that_is_named(jobs):
     (jobs.directory / "run/work/mended.py").write_text(f"{LOOP}# mended\n")
     second = start(jobs, "b", "--standalone", "--rescue", option, "mended.py", "it")
     assert (second.ends(), steps_of(second, "it")[0] >= 3) == (0, True)
-    assert "The rescue's values count where the script's differ: its script was edited" in second.text()
+    assert "This run differs from the saved one: its script was edited" in second.text()
+
+
+@pytest.mark.slow
+def test_a_trainer_that_asks_to_resume_gets_the_saved_rate_and_keeps_its_own_length(jobs):
+    (script := jobs.directory / "train.py").write_text(TRAINER)
+    assert start(jobs, "a", "--standalone", "--rescue", str(script), "7", "0.1").ends() == 1
+    second = start(jobs, "b", "--standalone", "--rescue", str(script), "9", "0.5")
+    assert (second.ends(), steps_of(second, "it")[-1]) == (0, 8)
+    assert re.findall(r"step [5-8] at rate (\S+)", second.text()) == ["0.1"] * 4
+    assert re.search("max_steps is 9 and not 7.* such as a trainer's length, come from the script", second.text())
 
 
 @pytest.mark.slow

@@ -589,9 +589,10 @@ def _explain(
         )
     elif chosen is not None and not (job.present().is_try and found.fields.get("resumed") == chosen.step):
         end = ", at which this training had ended" * chosen.is_final
-        differs = f". The rescue's values count where the script's differ: {match.difference}" * bool(match.difference)
-        if differs:
-            differs += f"; {NEW_SETTINGS}"
+        differs = match.difference and (
+            f". This run differs from the saved one: {match.difference}. Saved values, such as the optimizer's, "
+            f"replace the script's. Other settings, such as a trainer's length, come from the script; {NEW_SETTINGS}"
+        )
         kind, source = ("rescue", "") if snapshot is None else ("snapshot", f" {snapshot.source}")
         launcher_link.log_on_rank_0(f"resuming from the {kind} of step {chosen.step}{source}{end}{differs}")
     if chosen is not None and match.is_own and (exempt := recognition.exempt_items(found.identity, match)):
