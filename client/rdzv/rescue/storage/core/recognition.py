@@ -23,7 +23,7 @@ EDITED = "its script was edited"
 COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
 COUNTED = 100  # seeds below this, or closer to each other, come from a list or a range
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
-_OF_SCHEDULE = re.compile("(?!optimizer).*(steps|epochs|iters|warmup)")
+_NOT_RESTORED = re.compile("(?!optimizer).*(steps|epochs|iters|warmup|schedul|_norm|clip|smoothing|noise|[bf][fp]16)")
 _OF_SEED = re.compile("seed|random_state")
 # A time, a long id or a version of a logger.
 STAMP = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d")
@@ -263,9 +263,9 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         is_same = old.output == new.output and (is_in_order or is_moved) and asks_newest
         return Match(known=known, is_same=is_same, difference=settings or edited)
     other = _other_than_ended(new, known) if known.has_ended else _other_than_interrupted(new, old)
-    # At another size, a script may also scale its learning rate. A restore sets that back, but not the schedule.
+    # At another size, a script may also scale its learning rate. A restore sets that back, but not all else.
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
-    is_same = not other and (not settings or (may_scale and not any(map(_OF_SCHEDULE.match, names))))
+    is_same = not other and (not settings or (may_scale and not any(map(_NOT_RESTORED.match, names))))
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
 
 

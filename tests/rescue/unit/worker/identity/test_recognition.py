@@ -328,9 +328,13 @@ def test_a_resized_training_keeps_its_estimate_too(batch):
 
 @pytest.mark.parametrize("has_ended", [False, True])
 @pytest.mark.parametrize(
-    "name", ["max_steps", "hparams.total_steps", "training.steps", "max_epochs", "num_train_epochs", "warmup_steps"]
+    "name",
+    [
+        *("max_steps", "hparams.total_steps", "training.steps", "max_epochs", "num_train_epochs", "warmup_steps"),
+        *("lr_scheduler_kwargs", "max_grad_norm", "training.max_norm", "gradient_clip_val", "bf16"),
+    ],
 )
-def test_a_resize_explains_no_other_schedule(name, has_ended):
+def test_a_resize_explains_no_setting_that_a_restore_leaves_alone(name, has_ended):
     old = known(replace(FIRST, call="line 9", settings={name: "100"}), has_ended=has_ended)
     match = recognise(replace(old.identity, world_size=1, settings={name: "200"}), [old], asks_newest=False)
     assert (match.is_same, match.difference) == (False, f"{name} is 200 and not 100")
