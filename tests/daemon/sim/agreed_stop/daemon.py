@@ -41,6 +41,7 @@ class Daemon:
 
     held_back = is_large = False
     daemon_id = "d"
+    shared = None
 
     def __init__(self, world: StopWorld, job: Job | None, term: str) -> None:
         self._world, self._job, self.term = world, job, term
