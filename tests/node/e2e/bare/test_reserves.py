@@ -95,22 +95,16 @@ def test_one_that_dies_or_hangs_costs_no_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_it_starts_no_worker_whose_script_has_set_a_variable_too_late(tmp_path: Path) -> None:
-    """The worker is then a new Python, as it is when the zygote forks."""
-
+def test_it_ends_like_any_fork_if_its_script_sets_a_variable_too_late(tmp_path: Path) -> None:
     async def story() -> None:
         async with warm(tmp_path, "torch", reserves=1) as n:
-            sets = n.script(
-                "sets.py", "import os, time", "os.environ['TORCH_CPP_' + 'LOG_LEVEL'] = 'INFO'", "import torch", *SLEEP
-            )
-            asks = n.script("asks.py", "import sys", "sys.exit(any('Hidden' in repr(it) for it in sys.meta_path))")
+            sets = n.script("sets.py", "import os", "os.environ['TORCH_CPP_' + 'LOG_LEVEL'] = 'INFO'", "import torch")
             await n.ready()
             zygote = await n.zygote_pid()
-            await n.supervisor.spawn("r1", [n.forked(0, sets)])
-            await reserve_of(n, zygote)
-            forked = True
-            while forked:  # until the import has noted it
-                await n.supervisor.spawn("r1", [n.forked(1, asks)])
-                forked = (await n.fact(WorkerExited)).exit_code != 0
+            await n.supervisor.spawn("r1", [n.forked(0, n.script("sleeps.py", "import time", *SLEEP))])
+            reserve = await reserve_of(n, zygote)
+            await n.supervisor.spawn("r1", [n.forked(1, sets)])
+            end = await n.fact(WorkerExited)
+            assert (end.pid, end.life.is_late) == (reserve, True)
 
     asyncio.run(story())
