@@ -3,7 +3,7 @@
     torchx run --scheduler=local_cwd "$(python -m rdzv.torchx):ddp" -j 2x2 --script train.py
 
 TorchX loads a component from the path of its file, which `python -m rdzv.torchx` prints. See
-docs/frameworks/torchx.md.
+docs/frameworks/other-frameworks.md.
 """
 
 # TorchX reads the annotations of `ddp` itself: no `from __future__ import annotations`, and the names from `typing`.

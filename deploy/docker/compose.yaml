@@ -48,7 +48,7 @@ x-node: &node
     context: ../..
     dockerfile: deploy/docker/Dockerfile.node
   command:
-    - --rescue  # experimental, and here for the trial. Most real jobs leave it off (docs/concepts/rescue-overhead.md)
+    - --rescue  # experimental, and here for the trial. Most real jobs leave it off (docs/rescue/costs.md)
     - --nnodes=2
     - --nproc-per-node=2
     - --rdzv-endpoint=rendezvousd-1,rendezvousd-2

@@ -5,7 +5,7 @@
 # this script too. To outlive the first node, add the watchers of train.sbatch. Change the #SBATCH lines, and `train.py`.
 #
 # After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
-# experimental --rescue (docs/concepts/rescue-overhead.md).
+# experimental --rescue (docs/rescue/costs.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2

@@ -6,7 +6,7 @@
 # lines, the daemons' names and your token's file, and `train.py` below.
 #
 # After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
-# experimental --rescue (docs/concepts/rescue-overhead.md).
+# experimental --rescue (docs/rescue/costs.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2

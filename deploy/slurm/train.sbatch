@@ -2,7 +2,7 @@
 # Train on several nodes, and go on when a worker dies. Submit it with: sbatch train.sbatch
 #
 # After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
-# experimental --rescue (docs/concepts/rescue-overhead.md).
+# experimental --rescue (docs/rescue/costs.md).
 # Change the #SBATCH lines, and `train.py` below. docs/clusters/slurm.md explains the rest.
 
 #SBATCH --job-name=train

@@ -23,17 +23,18 @@ NAVIGATION = {
         "install quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
     ),
     "frameworks": (
-        "choose-a-recovery hugging-face-and-lightning own-loop sharded-models other-frameworks accelerate ray"
-        " torchft torchx rehearsal checkpoints continue-or-export wandb-and-tensorboard progress-drains-and-store"
+        "checkpoints choose-a-recovery hugging-face-and-lightning other-frameworks wandb-and-tensorboard"
+        " progress-drains-and-store"
     ),
     "clusters": ("ssh slurm kubernetes spot-instances endpoints daemon tokens-and-tls daemon-loss gpu bad-hosts"),
     "concepts": (
-        "elastic-jobs services rescue rescue-overhead rescue-interval dead-hosts failure-detection outages"
-        " in-process-recovery fast-restarts compile-cache inside-a-worker"
+        "elastic-jobs services failure-detection outages in-process-recovery fast-restarts compile-cache"
+        " inside-a-worker"
     ),
-    "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts rescue-messages debugging"),
+    "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts debugging"),
+    "rescue": "overview costs own-loop sharded-models rehearsal continue-or-export snapshots messages rules",
     "reference": (
-        "rdzvrun rdzvctl options python-api protocol metrics limits failure-rules rescue-rules tested-versions"
+        "rdzvrun rdzvctl options python-api protocol metrics limits failure-rules tested-versions"
         " benchmarks upgrading glossary ../../CHANGELOG"
     ),
     "internals": ("design transcripts/README ../../CONTRIBUTING ../../tests/README ../../tests/matrix ../../SECURITY"),

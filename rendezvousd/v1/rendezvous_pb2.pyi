@@ -3086,7 +3086,7 @@ global___DesiredState = DesiredState
 
 @typing.final
 class Partners(google.protobuf.message.Message):
-    """The movers that a node must know. They send snapshots to each other; see docs/concepts/dead-hosts.md."""
+    """The movers that a node must know. They send snapshots to each other; see docs/rescue/snapshots.md."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

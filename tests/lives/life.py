@@ -24,7 +24,7 @@ KINDS = (*FAULTS, *NODE_FAULTS, GROWTH, *ENDS, *ACTS)
 SHRINKING = ("lose_host", "lose_warned_host")
 SUBMITTING = (*ENDS, "copy_folder", "run_sibling", "evaluate")  # each brings one more submission
 SUBMISSIONS = 4
-WAYS = ("named", "latest", "lineage", "requeue", "checkpoint")  # see docs/frameworks/continue-or-export.md
+WAYS = ("named", "latest", "lineage", "requeue", "checkpoint")  # see docs/rescue/continue-or-export.md
 LONG_INTERVAL = "600"  # longer than any life
 SHORT_INTERVAL = "1.9"  # four steps, which then take 0.4 s
 

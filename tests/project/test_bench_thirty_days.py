@@ -91,6 +91,6 @@ def test_the_saved_steps_cost_as_much_as_in_simulated_months(monkeypatch):
 
 
 def test_the_manual_has_the_tables_of_the_measured_costs():
-    manual = (ROOT / "docs/concepts/rescue-overhead.md").read_text()
+    manual = (ROOT / "docs/rescue/costs.md").read_text()
     assert tables.of_thirty_days() in manual
     assert tables.of_other_scripts() in manual

@@ -1,4 +1,4 @@
-"""All of `rdzvrun --rescue`: keep the last finished step, and resume from it. See docs/concepts/rescue.md.
+"""All of `rdzvrun --rescue`: keep the last finished step, and resume from it. See docs/rescue/overview.md.
 
 This folder is optional. The rest of rdzv imports it only inside functions, when an option or a call needs it.
 

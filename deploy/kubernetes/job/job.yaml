@@ -32,7 +32,7 @@ spec:
       containers:
         - name: node
           image: training
-          # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+          # On spot nodes, consider the experimental --rescue (docs/rescue/costs.md).
           command: [rdzvrun, train.py]
           env:
             - {name: PET_NNODES, value: "2"}

@@ -6,7 +6,7 @@ spec:
   runtimeRef: {name: rdzvrun}
   trainer:
     numNodes: 2
-    # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+    # On spot nodes, consider the experimental --rescue (docs/rescue/costs.md).
     command: [rdzvrun, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}

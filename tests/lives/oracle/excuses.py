@@ -13,27 +13,27 @@ class Excuse(NamedTuple):
 
 
 LOSS = ("repeats", "only copy")
-SET_UP = "reference/rescue-rules.md#a-set-up-that-differs"
+SET_UP = "rescue/rules.md#a-set-up-that-differs"
 EXCUSES = (
-    Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "concepts/rescue.md#the-files"),
+    Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "rescue/overview.md#the-files"),
     Excuse(
-        "lost end", LOSS, "finished before its files were lost", "no files of this one", "concepts/rescue.md#the-files"
+        "lost end", LOSS, "finished before its files were lost", "no files of this one", "rescue/overview.md#the-files"
     ),
     Excuse(
         "lost removal",
         ("restarts", "repeats"),
         "empty_rescue_folder",
         "(?s)unlink.*FileNotFoundError.*the rescue is set aside",
-        "concepts/rescue.md#the-files",
+        "rescue/overview.md#the-files",
     ),
     Excuse(
         "cut data",
         LOSS,
         "cuts its data",
         "the script has cut its data at its checkpoint",
-        "frameworks/own-loop.md#your-own-checkpoints",
+        "rescue/own-loop.md#your-own-checkpoints",
     ),
-    Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "concepts/rescue.md#the-files"),
+    Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "rescue/overview.md#the-files"),
     Excuse("finished otherwise", LOSS, "finished with another set-up", "it has another folder|max_steps is", SET_UP),
     Excuse("two differences", LOSS, "another folder and length", "max_steps is", SET_UP),
     Excuse(
@@ -41,21 +41,21 @@ EXCUSES = (
         LOSS,
         "killed in another folder",
         "to continue it, add",
-        "frameworks/continue-or-export.md#continue-a-job",
+        "rescue/continue-or-export.md#continue-a-job",
     ),
     Excuse(
         "unfinished step",
         ("repeats",),
         "stopped before a later line",
         "resuming from the snapshot",
-        "concepts/rescue-interval.md#a-script-that-stops-by-itself",
+        "rescue/snapshots.md#a-script-that-stops-by-itself",
     ),
     Excuse(
         "suspected rescue",
         ("repeats a bug",),
         "first met in a resume",
         "the rescue is taken back",
-        "reference/rescue-rules.md#if-a-resumed-round-fails",
+        "rescue/rules.md#if-a-resumed-round-fails",
     ),
     Excuse(
         "resized epoch",

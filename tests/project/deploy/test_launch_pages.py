@@ -1,4 +1,4 @@
-"""TorchX and Ray start nodes on this machine, with the first command of their page in docs/frameworks."""
+"""TorchX and Ray start nodes on this machine, with their commands in docs/frameworks/other-frameworks.md."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.support.e2e.harness import RDZVRUN, JobHarness
 from tests.support.paths import ROOT
 
 
-def command(page: str) -> str:
-    """Return the first command of a page."""
-    if importlib.util.find_spec(page) is None:
-        pytest.skip(f"{page} is not installed")
-    return blocks(f"docs/frameworks/{page}.md")[0].text.strip()
+def command(package: str) -> str:
+    """Return the first command of the manual that names this package."""
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+    return next(block.text.strip() for block in blocks("docs/frameworks/other-frameworks.md") if package in block.text)
 
 
 def run(line: str, jobs: JobHarness) -> str:

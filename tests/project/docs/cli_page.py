@@ -45,11 +45,11 @@ LEFT_OUT = ("timing", "limits", "etcd")  # groups of the daemon
 COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
-    "--rescue": "../concepts/rescue.md",
-    "--rehearse": "../frameworks/rehearsal.md",
-    "--rescue-interval": "../concepts/rescue-interval.md#the-interval",
-    "--rescue-write-interval": "../concepts/rescue-overhead.md#storage",
-    "--rescue-bandwidth": "../concepts/rescue-overhead.md#network",
+    "--rescue": "../rescue/overview.md",
+    "--rehearse": "../rescue/rehearsal.md",
+    "--rescue-interval": "../rescue/snapshots.md#the-interval",
+    "--rescue-write-interval": "../rescue/costs.md#storage",
+    "--rescue-bandwidth": "../rescue/costs.md#network",
     "--host-daemon": "../clusters/endpoints.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",

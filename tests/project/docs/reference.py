@@ -22,9 +22,9 @@ MORE = {
 }
 # The guides have these examples too, so the page links to them. `help()` still shows those of the docstrings.
 EXAMPLES = {
-    "epochs": "../frameworks/own-loop.md",
+    "epochs": "../rescue/own-loop.md",
     "publish": "../frameworks/checkpoints.md#write-a-complete-checkpoint",
-    "rescue_point": "../frameworks/own-loop.md#a-loop-that-resumes-by-itself",
+    "rescue_point": "../rescue/own-loop.md#a-loop-that-resumes-by-itself",
     "rounds": "../concepts/in-process-recovery.md#the-loop",
     "State": "../concepts/in-process-recovery.md#the-loop",
     "load": "../concepts/in-process-recovery.md#sharded-models",

@@ -83,7 +83,7 @@ def a_kill_costs_one_step(jobs: JobHarness) -> str:
     """The first command of the page about `--rescue`."""
     jobs.real_torch = True
     (jobs.directory / "examples").symlink_to(ROOT / "examples")
-    arguments = shlex.split(blocks("docs/concepts/rescue.md", "sh")[0].commands()[0])[1:]
+    arguments = shlex.split(blocks("docs/rescue/overview.md", "sh")[0].commands()[0])[1:]
     env = {"PET_START_METHOD": "zygote", "PET_NODE_NAME": "node-a"}
     node = jobs.start("node-a", str(RDZVRUN), *arguments, env=env, directory=jobs.directory)
     assert node.ends() == 0

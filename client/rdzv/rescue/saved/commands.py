@@ -100,7 +100,7 @@ def _advice(record: Mapping[str, Any], path: str) -> str:
     option = f"--rescue-from={shlex.quote(path)}"
     is_loop = record.get("identity", {}).get("settings", {}).get("the trainer") == "a loop"
     if is_loop or "saved_after" in record:
-        page = page_path("frameworks/continue-or-export.md")
+        page = page_path("rescue/continue-or-export.md")
         return f"Run the job with --rescue {option}, and let the script save as in {page}"
     return f"To get the trainer's own checkpoint, run the job with {option} --rescue-export=DIR"
 

@@ -1,4 +1,4 @@
-"""`rdzvrun --rescue` in a worker: keep the last finished step, and resume from it. See docs/concepts/rescue.md.
+"""`rdzvrun --rescue` in a worker: keep the last finished step, and resume from it. See docs/rescue/overview.md.
 
 A *driver* decides when the state is read, and who resumes. A *store* keeps that state. Each part imports only the
 parts below it, rdzv.rescue.storage, rdzv.rescue.observer and rdzv.state. rdzv.rescue.frameworks has what is particular

@@ -1,7 +1,7 @@
 """Whether a training resumes from its saved step, or `--rescue` steps aside. Pure, and without torch.
 
 A restart runs the script from its first line, on a disk that has moved on. A resume restores only memory. So it needs
-the files and the data that the saved step has had, and nothing repairs those. See docs/concepts/rescue.md.
+the files and the data that the saved step has had, and nothing repairs those. See docs/rescue/overview.md.
 """
 
 from __future__ import annotations

@@ -324,7 +324,7 @@ def test_elastic_launch(jobs: JobHarness) -> None:
 @pytest.mark.skipif(importlib.util.find_spec("accelerate") is None, reason="accelerate is not installed")
 def test_accelerate_launch(jobs: JobHarness) -> None:
     """The command and the configuration file for users. The first node hosts the daemon."""
-    (block,) = blocks("docs/frameworks/accelerate.md", "bash")
+    (block,) = (it for it in blocks("docs/frameworks/other-frameworks.md", "bash") if "accelerate.yaml" in it.text)
     *launch, _script = shlex.split(block.text)
     here = ["--main_process_ip=127.0.0.1", f"--main_process_port={free_port()}", "--num_processes=4"]
     command = ["env", *launch, *here, "--mixed_precision=no", str(PROGRAMS / "accelerated.py")]

@@ -1,7 +1,7 @@
 """The mover: a process of the launcher that takes snapshots off its node, and brings them back. It has no torch.
 
 It decides nothing about a training. Workers choose which snapshot is sent, and which one a round resumes from.
-Its death costs only the copies that it keeps for another node. See docs/concepts/dead-hosts.md.
+Its death costs only the copies that it keeps for another node. See docs/rescue/snapshots.md.
 A partner gets full copies, and may lag. Parity would save no traffic, and a rebuild would read a whole group.
 
 main.py        starts the process

@@ -94,7 +94,7 @@ def test_each_job_gets_snapshots_that_fit_its_disk(job):
 
 @pytest.mark.parametrize("job", OF_THE_MANUAL, ids=str)
 def test_each_job_gets_the_cover_that_the_manual_states(job):
-    assert row_of(*job) in (ROOT / "docs/concepts/rescue-overhead.md").read_text()
+    assert row_of(*job) in (ROOT / "docs/rescue/costs.md").read_text()
 
 
 def test_one_slot_needs_a_disk():
@@ -103,7 +103,7 @@ def test_one_slot_needs_a_disk():
 
 def test_the_line_names_each_loss_and_a_cure():
     setup = setup_of(8, "g6e.12xlarge", 2)
-    assert cover.line(setup) in (ROOT / "docs/concepts/rescue-overhead.md").read_text()
+    assert cover.line(setup) in (ROOT / "docs/rescue/costs.md").read_text()
     assert cover.line(replace(setup, medium=Medium.BUCKET, interval_s=0)).endswith(
         "up to 2 steps; a dead host an estimated 42 min; the loss of all hosts an estimated 42 min. "
         "A shorter --rescue-write-interval would lower that"

@@ -140,7 +140,7 @@ class ResumableLoop:
         run.resume(None, asks_newest=False, advice="")
         if run.is_branching and job.present().export:
             Exchange().barrier()  # a node whose worker is stopped before it refuses would wait for the others
-            launcher_link.refuse(NO_EXPORT.format(page_path("frameworks/continue-or-export.md")))
+            launcher_link.refuse(NO_EXPORT.format(page_path("rescue/continue-or-export.md")))
         self.numbers = range_in(iterable)
         run.length = None if self.numbers is None else self.numbers.stop
         self._first = Variables([self.caller]).frames[-1]

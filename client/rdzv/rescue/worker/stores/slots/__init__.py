@@ -1,4 +1,4 @@
-"""The store that copies each saved step. See docs/frameworks/sharded-models.md.
+"""The store that copies each saved step. See docs/rescue/sharded-models.md.
 
 A dead worker takes its shard along, so a write at the failure would be too late. Each rank copies its shard in each
 saved step into a *slot*: memory that its launcher holds. The shards of all ranks from one step are a *snapshot*.
