@@ -17,8 +17,6 @@ PROFILE_MAX_S = 60  # that GetProfile samples
 PROFILE_REPLY_S = 15.0  # the daemon waits this much longer for the nodes
 REPORT_AFTER_S = 300.0  # a shorter job leaves no report, because its user is still at the console
 NO_LIMIT_MS = 2**32 - 1  # see JobWork.store_kept_ms
-# Why a hosted daemon does not serve a node of an earlier job.
-OTHER_HOST = "the host of the rendezvous now runs another command"
 
 # Trailing metadata with the name of the refusal. Some refusals share a code (a lost store, a value that is not a
 # number), and programs should not parse the text.

@@ -8,8 +8,6 @@ from __future__ import annotations
 from msgspec import Struct
 
 DAY_S = 86400.0  # how long a host counts as bad
-IS_BAD = "is bad:"  # in the alert about a confirmed verdict
-MAY_BE_BAD = "may be bad:"
 
 # The evidence against a host, as the protocol spells it.
 UNFIT = "unfit"
@@ -33,10 +31,11 @@ class BadHost(Struct, frozen=True, kw_only=True):
     reason: str  # for people
     is_confirmed: bool = False  # otherwise the script may be at fault
     may_exit: bool = False  # the launcher exits, if its user has asked for replacement
+    fault_chars: int = 0  # this many characters at the end of `reason` repeat the cause of a round
 
     @property
     def text(self) -> str:
-        certainty = IS_BAD if self.is_confirmed else MAY_BE_BAD
+        certainty = "is bad:" if self.is_confirmed else "may be bad:"
         return f"{host_of(self.node_name, self.machine)} {certainty} {self.reason}"
 
 

@@ -15,8 +15,6 @@ from rendezvousd.common.text import exception_at, headline
 
 # An error is known by the first words of its exception. Later ones often name sizes, files or hosts.
 ERROR_WORDS = 6
-OUTAGE = "outage:"  # begins the explanation of a job that pauses before its next try
-STEPPING_ASIDE = "--rescue steps aside: "  # begins a `Recap.unfit` that concerns all trainings of the job
 HANG = 1  # the error of all workers that hang
 AUTO_SHARE = 0.1  # of the time that the job has trained
 AUTO_MIN_S = 30.0  # a shorter timeout is none, so a job that is being debugged fails at once

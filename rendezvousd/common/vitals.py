@@ -50,16 +50,12 @@ KINDS = (
     *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER, STEPS_ASIDE, NEW_FOLDER, SERVICE_ENDED),
     *(SERVICE_STATE, WAIT, LOST_STEPS, GPU_MEMORY, SAVE_FAILED, RESUME_FAILED),
 )
-BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
+CHAOS = "--chaos"  # `JobEvent.by` of a round that such a fault has broken
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
 # Loaders that work this share of the time cannot deliver more. If another rank's are as slow, their own rank waits
 # for it in a collective, and never for a batch.
 SATURATED = 0.9
-
-# The beginnings of the warnings about nodes that may belong to different jobs. The job's last line repeats them.
-OF_SUBMISSIONS = "this job has nodes of"
-OF_COMMANDS = "not all nodes run the same script and arguments"
 
 # The names and values of what should be the same on all nodes. A frozenset keeps its hash, which each node of a large
 # job needs.

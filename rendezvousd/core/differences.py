@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.common.text import NAMES_MAX, age_text, listed
-from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
+from rendezvousd.common.text_tags import OF_COMMANDS, OF_SUBMISSIONS
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.model import Job, MembershipEnd, Node
 

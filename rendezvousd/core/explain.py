@@ -9,7 +9,6 @@ from heapq import nsmallest
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, age_text, first_few, listed
-from rendezvousd.common.verdicts import OUTAGE
 from rendezvousd.core import readiness, shape
 from rendezvousd.core.differences import is_stranger
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
@@ -195,8 +194,8 @@ def explain_offer(job: Job, node: Node, now: float) -> str:
     return f"this node's offer does not count: its after_round_uid must be {wanted!r}, as in the watermark"
 
 
-def busy_worker(job: Job) -> str:
-    """Return the worker that a change of size or the next round waits for. Empty: none."""
+def busy_node(job: Job) -> Node | None:
+    """Return the node with the worker that a change of size or the next round waits for. None: there is none."""
     if job.running is not None:
         node = resize.waits_for(job)
     elif (plan := rescue.plan_of(job)) is not None and plan.writer and not plan.outcome:
@@ -204,7 +203,23 @@ def busy_worker(job: Job) -> str:
     else:
         waited_for = (it for it in job.nodes.values() if work.is_waited_for(job, it) and it.work and it.work.busy)
         node = next(waited_for, None) if job.counts.busy else None
+    return None if node is None or node.work is None else node
+
+
+def busy_worker(job: Job) -> str:
+    """Return what the worker on `busy_node` does, for people. Empty: there is none."""
+    node = busy_node(job)
     return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy or 'a rescue begins'}"
+
+
+def detail_at(job: Job, text: str) -> int:
+    """Return where an explanation of this job has more than the number of its running round. 0: at its beginning."""
+    heading = "" if job.running is None else _runs(job.running)
+    return len(heading) if text.startswith(heading) else 0
+
+
+def _runs(round_: Round) -> str:
+    return f"round {round_.number} runs: "
 
 
 def _ended(job: Job) -> str:
@@ -229,7 +244,7 @@ def size_of(round_: Round) -> str:
 
 
 def _running(job: Job, round_: Round, now: float) -> str:
-    text = f"round {round_.number} runs: {size_of(round_)}"
+    text = _runs(round_) + size_of(round_)
     awaited_save = saves.awaited(job)
     if awaited_save:
         until_at = saves.growth_until_at(job) if round_.stop is None else saves.stop_until_at(job)
@@ -335,7 +350,7 @@ def _waiting(job: Job, now: float) -> str:
             slow = _names(n for n in job.nodes.values() if n.usable and n.offer_state is OfferState.UNREADY)
             return f"waiting for {slow} to be ready"
         case WaitsFor.OUTAGE if job.work.retry_at is not None:
-            return f"{OUTAGE} next try in {_left(job.work.retry_at, now)}; {verdicts.describe_outage(job, now)}"
+            return f"outage: next try in {_left(job.work.retry_at, now)}; {verdicts.describe_outage(job, now)}"
         case WaitsFor.WORKER_LEASE:
             return _unreachable(job, now)
         case _:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Outcome
+from rendezvousd.common.vitals import CHAOS
 from rendezvousd.core import shape
 from rendezvousd.core.events import (
     CloseRequested,
@@ -211,5 +212,13 @@ def _rounds(before: Job | None, job: Job) -> Iterator[JobEvent]:
 
 
 def _broke(job: Job, round_: Round, cause: Cause) -> JobEvent:
-    text = "; ".join(filter(None, (f"round {round_.number} broke: {cause.text}", rescued.describe(job, round_.number))))
-    return JobEvent(kind=JobEventKind.ROUND_BROKE, text=text, round=round_.number, node=cause.name, cause=cause.kind)
+    text = "; ".join(filter(None, (break_heading(round_.number) + cause.text, rescued.describe(job, round_.number))))
+    by = CHAOS if cause.by_chaos else ""
+    return JobEvent(
+        kind=JobEventKind.ROUND_BROKE, text=text, round=round_.number, node=cause.name, cause=cause.kind, by=by
+    )
+
+
+def break_heading(number: int) -> str:
+    """Return what stands before the cause in the text of the event ROUND_BROKE."""
+    return f"round {number} broke: "

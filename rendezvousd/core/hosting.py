@@ -7,8 +7,8 @@ import shlex
 
 from msgspec import Struct
 
-from rendezvousd.common.calls import OTHER_HOST
 from rendezvousd.common.model import WorkerGroupPhase
+from rendezvousd.common.text_tags import OTHER_HOST
 from rendezvousd.core.command import Command, is_same
 from rendezvousd.core.errors import BadRequest, NotServed
 from rendezvousd.core.model import NodeReport

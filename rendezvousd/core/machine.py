@@ -42,6 +42,7 @@ from rendezvousd.core.rules import (
     notifier,
     pauses,
     peers,
+    precedence,
     programs,
     recover,
     report,
@@ -49,11 +50,9 @@ from rendezvousd.core.rules import (
     resize,
     root_cause,
     sealing,
-    services,
     silence,
     steering,
     store_loss,
-    timeouts,
     unfit,
     verdicts,
     worker_lease,
@@ -120,11 +119,9 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = node_loss.give_up_dumping(node_loss.give_up_overdue(job, now), now)
     job = agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
     job = health.distrust(job, now)
-    job = timeouts.blame(job)
-    job = health.blame(job)
-    job = bad_numbers.settle(job, now)
+    job = bad_numbers.note_success(job, now)
+    job = precedence.choose_root_cause(job, now)
     job = peers.settle(job, now)
-    job = services.blame(job)
     job = notifier.settle(job)  # a job that ends keeps its notifier
     job = root_cause.fix_root_cause(job, now)
     job = bad_hosts.end_pauses(job, now)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import math
-from typing import NewType
+from typing import NewType, TypeAlias
 
 from immutables import Map
 from msgspec import Struct
@@ -403,6 +403,14 @@ class Cause(Struct, frozen=True, kw_only=True):
     uid: NodeUid = NodeUid("")
     name: str = ""
     failure: Failure | None = None
+    try_note: str = ""  # what follows from a try of an outage, for people; empty: the round was no try
+    refused_step: int | None = None  # the step whose gradients were not finite
+    by_chaos: bool = False  # it has followed a fault of --chaos
+
+    @property
+    def line(self) -> str:
+        """Return the text with its notes."""
+        return "; ".join(filter(None, (self.text, self.note, self.try_note)))
 
 
 class MembershipEnd(enum.Enum):
@@ -684,3 +692,7 @@ class Job(Struct, frozen=True, kw_only=True):
     def cause_open(self) -> bool:
         """Whether the last round broke and its root cause is not fixed yet."""
         return self.round is not None and self.round.broken_at is not None and not self.round.final
+
+
+# What a row of rules.precedence returns: the job with what it has noted, and the round's new causes. None: they stay.
+Examined: TypeAlias = tuple[Job, tuple[Cause, ...] | None]

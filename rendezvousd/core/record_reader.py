@@ -10,6 +10,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.model import NO_ROUND, Health
+from rendezvousd.core import earlier_causes
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import offer_state, recompute
 from rendezvousd.core.lease_math import pause_s
@@ -260,11 +261,15 @@ def _read_cause_or_none(stored: StoredCause | None, now: float) -> Cause | None:
 
 
 def _read_cause(stored: StoredCause, now: float) -> Cause:
+    stored = earlier_causes.with_fields(stored)
     return Cause(
         kind=stored.kind,
         at=now + stored.after_s,
         text=stored.text,
         note=stored.note,
+        try_note=stored.try_note,
+        refused_step=stored.refused_step,
+        by_chaos=stored.by_chaos,
         uid=stored.uid,
         name=stored.name,
         failure=stored.failure,

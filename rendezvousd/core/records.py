@@ -54,6 +54,9 @@ class StoredCause(Stored, frozen=True, kw_only=True):
     name: str = ""
     failure: Failure | None = None
     note: str = ""
+    try_note: str = ""
+    refused_step: int | None = None
+    by_chaos: bool = False
 
 
 class StoredStop(Stored, frozen=True, kw_only=True):

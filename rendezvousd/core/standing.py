@@ -37,18 +37,19 @@ class Row(Struct, frozen=True):
     needed: int  # faults within the window, for a standing
     proof: Proof | None
     reason: str = ""  # for people
+    fault: str = ""  # the end of the reason, if that repeats the cause of a round
 
 
-_BROKEN = "it alone has broken {count} rounds (other hosts: {others}); in the last one, {text}"
+_BROKEN = "it alone has broken {count} rounds (other hosts: {others})", "; in the last one, {text}"
 
 # The strongest evidence is first.
 TABLE = {
     Kind.UNFIT: Row(UNFIT, DAY_S, 1, Proof.MEASURED, "it stays unfit: {text}"),
-    Kind.NO_START: Row(NO_START, DAY_S, 1, Proof.CONTROL, "its workers no longer start: {text}"),
+    Kind.NO_START: Row(NO_START, DAY_S, 1, Proof.CONTROL, "its workers no longer start", ": {text}"),
     Kind.NUMBERS: Row(NUMBERS, WEEK_S, 2, Proof.MEASURED, "it has computed bad numbers again, in {text}"),
     Kind.SLOW: Row(SLOW, DAY_S, 1, Proof.MEASURED, "it stays slow in a fixed probe"),
-    Kind.CRASH: Row(BREAKS, WEEK_S, 2, Proof.CHANCE, _BROKEN),
-    Kind.ERROR: Row(BREAKS, WEEK_S, 2, Proof.CHANCE_AND_CONTROL, _BROKEN),
+    Kind.CRASH: Row(BREAKS, WEEK_S, 2, Proof.CHANCE, *_BROKEN),
+    Kind.ERROR: Row(BREAKS, WEEK_S, 2, Proof.CHANCE_AND_CONTROL, *_BROKEN),
     Kind.UNCLEAR: Row("", DAY_S, 0, None),
 }
 _EVIDENCE = tuple(dict.fromkeys(row.evidence for row in TABLE.values() if row.evidence))
@@ -186,11 +187,13 @@ def _is_convincing(series: list[Fault]) -> bool:
 def _verdict(faults: list[Fault], *, is_confirmed: bool, may_exit: bool = False, text: str = "") -> BadHost:
     last = faults[-1]
     row = TABLE[last.kind]
+    fault = row.fault.format(text=text or last.text)
     return BadHost(
         node_name=last.host.name,
         machine=last.host.machine or last.host.name,
         evidence=row.evidence,
-        reason=row.reason.format(count=len(faults), others=_others(faults), text=text or last.text),
+        reason=row.reason.format(count=len(faults), others=_others(faults), text=text or last.text) + fault,
+        fault_chars=len(fault),
         is_confirmed=is_confirmed,
         may_exit=may_exit,
     )

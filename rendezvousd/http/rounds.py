@@ -65,7 +65,7 @@ def _round(number: int, record: RoundRecord) -> dict[str, Any]:
         "from": round(record.formed_at, 2),
         "to": None if record.broke_at is None else round(record.broke_at, 2),
         "kind": "" if cause is None else cause.kind.value,
-        "cause": "" if cause is None else "; ".join(filter(None, (cause.text, cause.note))),
+        "cause": "" if cause is None else cause.line,
         "failed": cause is not None and cause.kind.is_failure,
         "phases": {name: ms / 1000 for name, ms in record.phases_ms.items()},
         "wentBack": record.went_back,

@@ -16,6 +16,7 @@ from rendezvousd.common.services import part_text
 from rendezvousd.common.text import headline, listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.goodput import Spent
+from rendezvousd.core.history import JobEventKind, break_heading
 from rendezvousd.core.model import Job
 from rendezvousd.core.users import Caller
 from rendezvousd.engine.accounts import Account
@@ -221,11 +222,23 @@ def spent(found: Spent) -> list[list[Any]]:
 
 
 def events(found: Iterable[Recorded]) -> list[list[Any]]:
-    """Return a row for each event: its number, unix time, kind, round, text, cause and node."""
-    return [
-        [it.seq, round(it.unix_s, 3), it.event.kind.value, it.event.round, it.event.text, _cause(it), it.event.node]
-        for it in found
+    """Return a row for each event: its number, unix time, kind, round, text, cause and node. That of a broken round
+    also has the position of the cause in the text."""
+    return [_row(it) for it in found]
+
+
+def _row(recorded: Recorded) -> list[Any]:
+    event = recorded.event
+    row = [
+        recorded.seq,
+        round(recorded.unix_s, 3),
+        event.kind.value,
+        event.round,
+        event.text,
+        _cause(recorded),
+        event.node,
     ]
+    return [*row, len(break_heading(event.round))] if event.kind is JobEventKind.ROUND_BROKE else row
 
 
 def _cause(recorded: Recorded) -> str:

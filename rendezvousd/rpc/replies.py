@@ -30,8 +30,8 @@ def watermark_pb(watermark: JobWatermark, job_uid: str) -> pb.JobWatermark:
 
 
 def cause_pb(cause: model.Cause, *, final: bool) -> pb.BreakCause:
-    text = f"{cause.text}; {cause.note}" if cause.note else cause.text
-    message = pb.BreakCause(kind=CAUSES[cause.kind], node_uid=cause.uid, node_name=cause.name, text=text, final=final)
+    kind = CAUSES[cause.kind]
+    message = pb.BreakCause(kind=kind, node_uid=cause.uid, node_name=cause.name, text=cause.line, final=final)
     if cause.failure is not None:
         message.failure.CopyFrom(_failure_pb(cause.failure))
     return message

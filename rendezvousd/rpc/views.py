@@ -16,13 +16,22 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from immutables import Map
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from rendezvousd.common.model import Progress, WorkerGroupPhase
 from rendezvousd.common.vitals import Description
 from rendezvousd.core import avoidable, shape
 from rendezvousd.core.assignment import next_decision
-from rendezvousd.core.explain import WaitsFor, about_for_operator, busy_worker, explain_spare, growth_needs, waits_for
+from rendezvousd.core.explain import (
+    WaitsFor,
+    about_for_operator,
+    busy_node,
+    busy_worker,
+    detail_at,
+    explain_spare,
+    growth_needs,
+    waits_for,
+)
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Round, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
@@ -232,6 +241,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         steps_measured=engine.history.is_measured(job),
         advice=avoidable.advice(engine.history.costs(job), sum(spent.values())),
     )
+    _add_parts(view, job)
     if (newest := job.work.checkpoints.newest) is not None:
         view.checkpoint.CopyFrom(pb.Checkpoint(**asdict(newest)))
         view.checkpoint_age_ms = max(0, int((engine.history.unix() - newest.unix_s) * 1000))
@@ -257,6 +267,15 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         number = CAUSES[kind] if kind is not None else pb.CAUSE_KIND_UNSPECIFIED
         view.time_spent.add(activity=ACTIVITY_NUMBERS[activity], cause=number, ms=int(seconds * 1000))
     return view
+
+
+def _add_parts(view: pb.JobView, job: Job) -> None:
+    """Add the parts of the view's sentences that rdzvctl uses in its own."""
+    view.explain_detail_at = detail_at(job, view.explain)
+    if view.busy and (busy := busy_node(job)) is not None:
+        view.busy_node = busy.name
+    if (last := (job.round and job.round.cause) or job.last_cause) is not None and last.try_note:
+        view.tried_cause = replace(last, try_note="").line
 
 
 def _recurring_error(job: Job) -> str:
@@ -294,6 +313,7 @@ def _nodes_view(
             unfit=_why_unfit(node),
             health_warning=_health_warning(job, node),
             domain=node.domain,
+            is_suspect=bool(job.hosts.cases) and job.case_of(node) is not None,
             role="" if node.spec.is_service else node.spec.role,
             service=node.spec.role if node.spec.is_service else "",
         )

@@ -1150,18 +1150,22 @@ class NotPreloaded(google.protobuf.message.Message):
     PACKAGE_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     COST_MS_FIELD_NUMBER: builtins.int
+    IS_UNTESTED_FIELD_NUMBER: builtins.int
     package: builtins.str
     reason: builtins.str
     cost_ms: builtins.int
     """0: unknown"""
+    is_untested: builtins.bool
+    """the zygote has not refused it, so --learn-packages may help"""
     def __init__(
         self,
         *,
         package: builtins.str = ...,
         reason: builtins.str = ...,
         cost_ms: builtins.int = ...,
+        is_untested: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cost_ms", b"cost_ms", "package", b"package", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cost_ms", b"cost_ms", "is_untested", b"is_untested", "package", b"package", "reason", b"reason"]) -> None: ...
 
 global___NotPreloaded = NotPreloaded
 
@@ -3426,6 +3430,7 @@ class BadHost(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     IS_CONFIRMED_FIELD_NUMBER: builtins.int
     MAY_EXIT_FIELD_NUMBER: builtins.int
+    FAULT_CHARS_FIELD_NUMBER: builtins.int
     node_name: builtins.str
     machine: builtins.str
     evidence: builtins.str
@@ -3436,6 +3441,8 @@ class BadHost(google.protobuf.message.Message):
     """otherwise the script may be at fault"""
     may_exit: builtins.bool
     """its launcher exits, if the user has asked for replacement"""
+    fault_chars: builtins.int
+    """this many characters at the end of `reason` repeat the cause of a round"""
     def __init__(
         self,
         *,
@@ -3445,8 +3452,9 @@ class BadHost(google.protobuf.message.Message):
         reason: builtins.str = ...,
         is_confirmed: builtins.bool = ...,
         may_exit: builtins.bool = ...,
+        fault_chars: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "is_confirmed", b"is_confirmed", "machine", b"machine", "may_exit", b"may_exit", "node_name", b"node_name", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "fault_chars", b"fault_chars", "is_confirmed", b"is_confirmed", "machine", b"machine", "may_exit", b"may_exit", "node_name", b"node_name", "reason", b"reason"]) -> None: ...
 
 global___BadHost = BadHost
 
@@ -4954,6 +4962,9 @@ class JobView(google.protobuf.message.Message):
     COMMANDS_FIELD_NUMBER: builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
     RECURRING_ERROR_FIELD_NUMBER: builtins.int
+    EXPLAIN_DETAIL_AT_FIELD_NUMBER: builtins.int
+    BUSY_NODE_FIELD_NUMBER: builtins.int
+    TRIED_CAUSE_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
     checkpoint_age_ms: builtins.int
     awaits_save: builtins.str
@@ -5005,6 +5016,12 @@ class JobView(google.protobuf.message.Message):
     """0: it has not ended"""
     recurring_error: builtins.str
     """for people: the error of the script that has broken the last round, and has come on several hosts"""
+    explain_detail_at: builtins.int
+    """the character of `explain` after the number of the running round; 0: there is none"""
+    busy_node: builtins.str
+    """the name of the node in `busy`"""
+    tried_cause: builtins.str
+    """the text of `break_cause` without what follows from it, if that round was a try of an outage"""
     report: builtins.str
     """for people: the path of the job's report, with its node; empty: no node has written one"""
     @property
@@ -5108,10 +5125,13 @@ class JobView(google.protobuf.message.Message):
         commands: collections.abc.Iterable[global___Command] | None = ...,
         ended_unix_ms: builtins.int = ...,
         recurring_error: builtins.str = ...,
+        explain_detail_at: builtins.int = ...,
+        busy_node: builtins.str = ...,
+        tried_cause: builtins.str = ...,
         report: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 
@@ -5222,7 +5242,7 @@ class JobEvent(google.protobuf.message.Message):
     node_name: builtins.str
     """empty: the event is not about one node"""
     by: builtins.str
-    """who asked for it: an operator's address, or a node; empty: no one did"""
+    """who asked for it: an operator's address, a node, or "--chaos"; empty: no one did"""
     cause: global___CauseKind.ValueType
     """of a break or an end"""
     restarts_used: builtins.int
@@ -5267,6 +5287,7 @@ class NodeView(google.protobuf.message.Message):
     DOMAIN_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
     ODDITY_FIELD_NUMBER: builtins.int
+    IS_SUSPECT_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
     SERVICE_INDEX_FIELD_NUMBER: builtins.int
@@ -5296,6 +5317,8 @@ class NodeView(google.protobuf.message.Message):
     """its position in JobView.descriptions, from 1; 0: unknown"""
     oddity: builtins.str
     """it is slow, has computed bad numbers, or differs from the others; for people; empty: no"""
+    is_suspect: builtins.bool
+    """its host is bad or may be, and `oddity` says why"""
     role: builtins.str
     """empty: it is a service"""
     service: builtins.str
@@ -5326,12 +5349,13 @@ class NodeView(google.protobuf.message.Message):
         domain: builtins.str = ...,
         description: builtins.int = ...,
         oddity: builtins.str = ...,
+        is_suspect: builtins.bool = ...,
         role: builtins.str = ...,
         service: builtins.str = ...,
         service_index: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "_service_index", b"_service_index", "group_rank", b"group_rank", "progress", b"progress", "service_index", b"service_index"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "_service_index", b"_service_index", "address", b"address", "alive", b"alive", "description", b"description", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "oddity", b"oddity", "progress", b"progress", "role", b"role", "service", b"service", "service_index", b"service_index", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "_service_index", b"_service_index", "address", b"address", "alive", b"alive", "description", b"description", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "is_suspect", b"is_suspect", "node_name", b"node_name", "node_uid", b"node_uid", "oddity", b"oddity", "progress", b"progress", "role", b"role", "service", b"service", "service_index", b"service_index", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_group_rank", b"_group_rank"]) -> typing.Literal["group_rank"] | None: ...
     @typing.overload

@@ -18,10 +18,9 @@ from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.explanations import About
-from rendezvousd.common.hosts import IS_BAD, MAY_BE_BAD
 from rendezvousd.common.text import first_few, listed
 from rendezvousd.common.trainings import how_to_continue
-from rendezvousd.common.vitals import SERVICE_STATE, STALL, WAIT
+from rendezvousd.common.vitals import BAD_NODE, SERVICE_STATE, STALL, WAIT
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
@@ -30,7 +29,6 @@ CONNECTED_S = 20.0
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
 STEP_S, STEPS_LATE = 10.0, 3  # a step is late after this time, and after this many usual steps
 TRACEBACK_LINES = 4
-_AFTER_TRY = "; outage: "  # in the cause of a round that was a try
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,8 +78,8 @@ def why_job(facts: Facts) -> Diagnosis:
     found = next(found for rule in RULES if (found := rule(facts)) is not None)
     if facts.job.recurring_error and found.topic in (Topic.WORKER, Topic.OUTAGE):
         found = _with_recurring_error(found, facts.job)
-    standings = first_few([node.oddity for node in facts.nodes if _has_standing(node.oddity)], "hosts may be bad")
-    alerts = [text for text in facts.job.alerts.values() if not (standings and _has_standing(text))]
+    standings = first_few([node.oddity for node in facts.nodes if node.is_suspect], "hosts may be bad")
+    alerts = [text for kind, text in facts.job.alerts.items() if not (standings and kind == BAD_NODE)]
     trouble = facts.trouble if facts.backend == "local" else ""  # it stops no job
     report = f"its report is {facts.job.report}" if facts.job.report else ""
     more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings, trouble, report) if text)
@@ -103,13 +101,9 @@ def why_node(facts: Facts, name: str) -> Diagnosis:
     if node is None:
         return _gone(facts, name)
     found = _state_of(facts, node)
-    if not _has_standing(node.oddity) or sentence(node.oddity) in found.text:
+    if not node.is_suspect or sentence(node.oddity) in found.text:
         return found
     return replace(found, text=f"{found.text} {sentence(node.oddity)}")
-
-
-def _has_standing(text: str) -> bool:
-    return IS_BAD in text or MAY_BE_BAD in text
 
 
 def _state_of(facts: Facts, node: Node) -> Diagnosis:
@@ -121,7 +115,7 @@ def _state_of(facts: Facts, node: Node) -> Diagnosis:
             return Diagnosis(
                 topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=remedy(Topic.UNFIT, node=name)
             )
-        case "spare" if job.spares_explain and _has_standing(node.oddity):
+        case "spare" if job.spares_explain and node.is_suspect:
             return _avoided(facts, node, f"{name} waits as a spare {for_s}, because rounds prefer other nodes.")
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
@@ -203,7 +197,7 @@ def _outage(facts: Facts) -> Diagnosis | None:
     if not job.outage or job.last_break is None or job.waits_for == "nodes":
         return None
     now = f"The next try is in {duration(job.left_s)}." if job.left_s else f"Round {job.round} tries again."
-    cause = job.last_break.text.partition(_AFTER_TRY)[0]
+    cause = job.tried_cause or job.last_break.text
     text = f"{job.id} waits out an outage: {job.outage}. {now} Tries use no restart. In the last one, {cause}."
     todo = remedy(Topic.OUTAGE, job=job.id)
     return Diagnosis(topic=Topic.OUTAGE, text=text, todo=todo, details=_tail(job.last_break.traceback))
@@ -217,7 +211,7 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
     if cause is None or cause.kind != "worker-failed" or not again or recovered or trains_on:
         return None
     has_steps = any(node.progress is not None and node.progress.step is not None for node in facts.nodes)
-    if job.state == "running" and has_steps and _AFTER_TRY in cause.text:
+    if job.state == "running" and has_steps and job.tried_cause:
         return None  # the outage is over
     if job.state == "running" and _is_past_failures(facts, cause.node, has_steps=has_steps):
         return None
@@ -254,15 +248,11 @@ def _busy(facts: Facts) -> Diagnosis | None:
     if not job.busy:
         return None
     if job.state != "running":
-        command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(_busy_node(facts))}"
+        command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(job.busy_node or 'NODE')}"
         todo = f"Wait. To give up this state and use a checkpoint: {command}"
         return Diagnosis(topic=Topic.BUSY, text=f"{job.id} is {job.explain}.", todo=todo)
     todo = f"Wait: the workers train on. To stop them now, and lose this work: rdzvctl restart {argument(job.id)}"
-    return Diagnosis(topic=Topic.BUSY, text=f"{job.id} runs: {job.explain.partition(': ')[2]}.", todo=todo)
-
-
-def _busy_node(facts: Facts) -> str:
-    return next((node.name for node in facts.nodes if facts.job.busy.startswith(f"on {node.name}, ")), "NODE")
+    return Diagnosis(topic=Topic.BUSY, text=f"{job.id} runs: {job.explain_detail}.", todo=todo)
 
 
 def _unfit(facts: Facts) -> Diagnosis | None:
@@ -370,7 +360,7 @@ def _stalled(facts: Facts) -> Diagnosis | None:
 
 def _running(facts: Facts) -> Diagnosis:
     job = facts.job
-    text = f"{job.id} runs: {job.explain.partition(': ')[2] or job.explain}."
+    text = f"{job.id} runs: {job.explain_detail}."
     if any(node.state == "getting ready" for node in facts.nodes):
         todo = "Wait: a node can have a seat when its workers reach rdzv.rounds(). Its console has their output."
         return Diagnosis(topic=Topic.JOINS, text=text, todo=todo)
@@ -399,7 +389,7 @@ def _trains(facts: Facts, text: str) -> Diagnosis:
     if makes_steps := _makes_steps(facts):
         text += " It makes steps." if job.alerts else " It makes steps, and is well."
     if job.last_break is not None:
-        text += f" The previous round broke because {job.last_break.text.partition(_AFTER_TRY)[0]}."
+        text += f" The previous round broke because {job.tried_cause or job.last_break.text}."
     return Diagnosis(topic=Topic.RUNNING, text=text, todo="" if makes_steps else _while_running(job))
 
 
@@ -514,7 +504,7 @@ def _avoided(facts: Facts, node: Node, text: str) -> Diagnosis:
 def _spare(facts: Facts, text: str) -> Diagnosis:
     job = facts.job
     spares = [node for node in facts.nodes if node.state == "spare"]
-    if spares and not facts.is_below_minimum and all(_has_standing(node.oddity) for node in spares):
+    if spares and not facts.is_below_minimum and all(node.is_suspect for node in spares):
         return _avoided(facts, spares[0], text)
     if facts.is_below_minimum:
         todo = _lower_minimum(facts)

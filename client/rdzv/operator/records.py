@@ -104,6 +104,7 @@ class Node(Struct, kw_only=True):
     health_warning: str = ""  # what else its checks have found
     domain: str = ""  # its topology label or its NVLink domain
     oddity: str = ""  # it is slow, has computed bad numbers, or differs from the others
+    is_suspect: bool = False  # its host is bad or may be, and `oddity` says why
     description: dict[str, str] = {}  # its script, versions and variables; empty: unknown
     role: str = ""  # empty: it is a service
     service: str = ""  # empty: it trains
@@ -123,6 +124,7 @@ class NotPreloaded(Struct, kw_only=True):
     package: str
     reason: str
     cost_s: float | None
+    is_untested: bool = False  # the zygote has not refused it
 
 
 class Startup(Struct, kw_only=True):
@@ -212,6 +214,9 @@ class Job(Struct, kw_only=True):
     ended_unix_s: float | None = None  # null: it has not ended
     recurring_error: str = ""  # of the script, if it has broken the last round and has come on several hosts
     report: str = ""  # the path of its report, and the node that has written it
+    explain_detail: str = ""  # `explain` without the number of the running round
+    busy_node: str = ""  # the name of the node in `busy`
+    tried_cause: str = ""  # why the last round broke, if it was a try of an outage
 
     @property
     def trainer_count(self) -> int:
@@ -333,6 +338,9 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
         ended_unix_s=view.ended_unix_ms / 1000 or None,
         busy=view.busy,
+        busy_node=view.busy_node,
+        explain_detail=view.explain[view.explain_detail_at :],
+        tried_cause=view.tried_cause,
         checkpoint=_checkpoint(view) if view.HasField("checkpoint") else None,
         awaits_save=view.awaits_save,
         went_back=view.went_back,
@@ -372,6 +380,7 @@ def node(run_id: str, view: pb.NodeView, description: dict[str, str] | None = No
         health_warning=view.health_warning,
         domain=view.domain,
         oddity=view.oddity,
+        is_suspect=view.is_suspect,
         description=description or {},
         role=view.role,
         service=view.service,

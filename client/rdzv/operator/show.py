@@ -22,7 +22,7 @@ from rendezvousd.common.command_line import closest
 from rendezvousd.common.explanations import About, about, not_yours
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed, upper_bound
-from rendezvousd.common.vitals import BY_CHAOS
+from rendezvousd.common.vitals import CHAOS
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NAMES_MAX = 10
@@ -179,7 +179,7 @@ def goodput(client: Client, options: Namespace, printer: Printer) -> None:
     for line in job.advice:
         printer.text(line)
     breaks = [event for event in last_events(client, job.id) if event.kind == "round-broke"]
-    if by_chaos := sum(BY_CHAOS in event.text for event in breaks):
+    if by_chaos := sum(event.by == CHAOS for event in breaks):
         printer.text(f"Faults of --chaos broke {by_chaos} of {len(breaks)} rounds.")
     if job.goodput_is_upper_bound:
         printer.text(upper_bound(has_steps=records.ACTIVITIES[pb.ACTIVITY_SETTING_UP] in totals))

@@ -51,7 +51,7 @@ def _compile_advice(startups: list[pb.Startup]) -> Iterator[str]:
 
 
 def _package_advice(slowest: list[NotPreloaded], of_all_nodes: list[NotPreloaded]) -> Iterator[str]:
-    refused = {it.package for it in of_all_nodes if _OPTION not in it.reason}
+    refused = {it.package for it in of_all_nodes if not it.is_untested}
     if costly := [it for it in slowest if it.package not in refused and (it.cost_s or 0.0) >= PAYS_S]:
         yield (
             f"rdzvrun {_OPTION}={','.join(it.package for it in costly)} would save up to "
@@ -73,7 +73,12 @@ def _record(node: str, it: pb.Startup) -> Startup:
         compile_s=it.compiled_us / 1e6 or None,
         learning=it.learning,
         not_preloaded=[
-            NotPreloaded(package=each.package, reason=each.reason, cost_s=each.cost_ms / 1000 or None)
+            NotPreloaded(
+                package=each.package,
+                reason=each.reason,
+                cost_s=each.cost_ms / 1000 or None,
+                is_untested=each.is_untested,
+            )
             for each in it.not_preloaded
         ],
     )

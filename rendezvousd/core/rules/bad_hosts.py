@@ -101,7 +101,8 @@ def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
         if place >= _limit(job):
             verdict = replace(verdict, is_confirmed=False, may_exit=False)
         elif old is not None and verdict.is_confirmed and not _is_news(old, case):
-            verdict = replace(verdict, reason=old.verdict.reason)  # another text would be another event
+            # Another text would be another event.
+            verdict = replace(verdict, reason=old.verdict.reason, fault_chars=old.verdict.fault_chars)
         cases.append(replace(case, verdict=verdict))
     return replace(ledger, cases=tuple(cases))
 

@@ -11,13 +11,21 @@ from msgspec.structs import replace
 from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
 from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Alert, RefusedUpdate, ReplicaSum
 from rendezvousd.core.ledger import PASSING_NAN, Host, Kind
-from rendezvousd.core.model import Cause, Job, Node, Round
+from rendezvousd.core.model import Cause, Examined, Job, Node, Round
 from rendezvousd.core.rules import alerts, bad_hosts, breaks, health
 from rendezvousd.core.vitals import Repair, Retry
 
 
-def settle(job: Job, now: float) -> Job:
-    """Return the job with the verdict on a refused update, once the end of every member is known.
+def note_success(job: Job, now: float) -> Job:
+    """Count the retried step as passed if all workers of the round have succeeded."""
+    round_, retry = job.round, job.vitals.retry
+    if round_ is None or retry is None or job.ending is not None or round_.done != len(round_.seats):
+        return job
+    return _passed(job, retry.step + 1, now)
+
+
+def examine(job: Job, round_: Round, now: float) -> Examined:
+    """Blame a step whose update a worker has refused, and decide whether the job tries that step again.
 
     Rule "Retry": A step whose gradients are not finite is tried again, which uses no restart. If that fails too, the
     job ends, unless one node was the only known origin and a spare can try. A fault counts for its node only
@@ -26,31 +34,27 @@ def settle(job: Job, now: float) -> Job:
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model mostly does.
     Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
-    round_, retry = job.round, job.vitals.retry
-    if round_ is None or job.ending is not None or round_.trainers_in(round_.ends) < len(round_.seats):
-        return job
-    if retry is not None and round_.done == len(round_.seats):
-        return _passed(job, retry.step + 1, now)
-    if not job.cause_open or not round_.has_ended or (retry is not None and retry.round == round_.number):
-        return job
+    retry = job.vitals.retry
+    if retry is not None and (retry.round == round_.number or round_.done == len(round_.seats)):
+        return job, None
     first = round_.causes[0]
     cause = next((it for it in round_.causes if it.failure is not None and it.failure.kind == NOT_FINITE), None)
     # A collective that another failure has cut short may leave any numbers.
     if cause is None or not (cause is first or (first.failure is not None and first.failure.likely_secondary)):
-        return job
+        return job, None
     nodes = (it for it in job.nodes.values() if it.worker_group and it.worker_group.round_uid == round_.uid)
     refused = sorted((it for node in nodes if node.work for it in node.work.vitals.refused), key=lambda it: it.rank)
-    return _decide(job, round_, cause, refused, now) if refused else job
+    return _decide(job, round_, cause, refused, now) if refused else (job, None)
 
 
-def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate], now: float) -> Job:
+def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate], now: float) -> Examined:
     step = min(it.step for it in refused)
     job = _passed(job, step, now)
     last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
     what = f"step {step} has gradients that are not finite"
     if last is None:  # a new leader knows only the cause of the round before
-        attempts = 2 if job.last_cause is not None and job.last_cause.text.startswith(what) else 1
+        attempts = 2 if job.last_cause is not None and job.last_cause.refused_step == step else 1
     else:  # a later step may have been one of an earlier training, which each round repeats
         attempts = 1 if last.is_passed and not last.may_be(step) else last.attempts + 1
     if last is not None and last.step == step and not origins:
@@ -71,10 +75,11 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate],
         text += "; --bad-numbers=warn lets the script go on"
     assert cause.failure is not None
     failure = replace(cause.failure, kind=NOT_FINITE if goes_on else DIVERGED, likely_secondary=False)
-    causes = (replace(cause, text=text, failure=failure), *(it for it in round_.causes if it is not cause))
+    found = replace(cause, text=text, failure=failure, refused_step=step, by_chaos=False)
+    causes = (found, *(it for it in round_.causes if it is not cause))
     suspect = None if node is None else node.key
     retry = Retry(round=round_.number, step=step, suspect=suspect, origins=origins, where=where, attempts=attempts)
-    return alerts.remember(replace(job, round=replace(round_, causes=causes)), retry=retry)
+    return alerts.remember(job, retry=retry), causes
 
 
 def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:

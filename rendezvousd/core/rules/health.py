@@ -19,7 +19,7 @@ from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.differences import is_stranger
 from rendezvousd.core.health import CONSEQUENCES
-from rendezvousd.core.model import Cause, CauseKind, Job, Node, OfferState, Round
+from rendezvousd.core.model import Cause, CauseKind, Examined, Job, Node, OfferState, Round
 
 
 def distrust(job: Job, now: float) -> Job:
@@ -129,8 +129,8 @@ def awaits_check(job: Job, node: Node) -> bool:
     return node.health is not None and node.health.is_checking and cause is not None and cause.kind.is_failure
 
 
-def blame(job: Job) -> Job:
-    """Return the job with what the health checks add to the cause of its broken round, once all ends are known.
+def examine(job: Job, round_: Round, _now: float) -> Examined:
+    """Blame a member whose health checks prove a fault of its hardware, or add what they have seen to the cause.
 
     Rule "Hardware": The root cause of a failure waits for the health checks of the members. If one proves a fault, no
     restart is used.
@@ -140,16 +140,13 @@ def blame(job: Job) -> Job:
     A link or port that went down in this round explains only hangs and broken collectives. A worker that fails with its
     own exception is not excused by the hardware of another node, nor by an Xid that can be harmless.
     """
-    round_ = job.round
-    if round_ is None or job.ending is not None or not job.cause_open or not round_.has_ended:
-        return job
-    cause = round_.causes[0]
+    cause, *others = round_.causes
     if (
         not cause.kind.is_failure
         or job.peer_check.round_uid == round_.uid
         or (cause.failure and cause.failure.kind in (NO_RETRY, MISTAKE))
     ):
-        return job
+        return job, None
     # A worker that has failed by itself is not explained by the hardware of another node.
     is_own = cause.kind is CauseKind.WORKER_FAILED and not (cause.failure and cause.failure.likely_secondary)
     uids = [cause.uid] if is_own else [cause.uid, *(seat.uid for seat in round_.members)]
@@ -160,14 +157,11 @@ def blame(job: Job) -> Job:
             is_its = own.uid == node.uid
             failure = replace(own.failure, likely_secondary=False, kind="") if own.failure and is_its else None
             found = Cause(kind=CauseKind.HARDWARE, at=cause.at, text=text, uid=node.uid, name=node.name)
-            return _with(job, replace(found, failure=failure))
+            return job, (replace(found, failure=failure, by_chaos=own.by_chaos), *others)
     event = _event(job.nodes[cause.uid], round_) if cause.uid in job.nodes else ""
-    return _with(job, replace(cause, text=f"{cause.text}; {event}")) if event and event not in cause.text else job
-
-
-def _with(job: Job, cause: Cause) -> Job:
-    assert job.round is not None
-    return replace(job, round=replace(job.round, causes=(cause, *job.round.causes[1:])))
+    if not event or event in cause.text:
+        return job, None
+    return job, (replace(cause, text=f"{cause.text}; {event}"), *others)
 
 
 def _event(node: Node, round_: Round) -> str:

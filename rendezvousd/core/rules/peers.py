@@ -20,7 +20,7 @@ from rendezvousd.common.paths import GLOO, NCCL
 from rendezvousd.common.text import exception_at, first_few
 from rendezvousd.common.vitals import NETWORK
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
+from rendezvousd.core.model import Cause, CauseKind, Examined, Job, NodeUid, Offer, PeerCheck, Round, SitOut
 from rendezvousd.core.rules import alerts
 from rendezvousd.core.rules.root_cause import sit_out
 
@@ -29,25 +29,30 @@ AGAIN_S = 5.0  # between two looks at a node that is left out
 MEMBERS_MAX = 64  # the number of connections grows with the square
 
 
-def settle(job: Job, now: float) -> Job:
-    """Return the job after the next step of its check, if it is time for one.
+def examine(job: Job, round_: Round, now: float) -> Examined:
+    """Let the members connect to each other, and blame a link that fails once all have replied or CHECK_S is over.
 
     Rule "Broken links": If a round has only secondary failures, or hangs, its nodes connect to each other. Of two that
     fail, one sits out until the other reaches it. This uses no restart.
     Why: All ranks fail alike, and the first one is often on a healthy node.
     Checked in tests/daemon/unit/core/rules/test_peers.py.
     """
+    if job.peer_check.round_uid != round_.uid:
+        if job.peer_check.members:
+            return job, None  # it is of an earlier round, and `settle` drops it
+        job = _begin(job, round_, now)
+    due_at = job.peer_check.due_at
+    return _finish(job, round_, now) if due_at is not None and (now >= due_at or _is_complete(job)) else (job, None)
+
+
+def settle(job: Job, now: float) -> Job:
+    """Drop the check of an earlier round, and keep each node out that its peers still do not reach."""
     round_, check = job.round, job.peer_check
     if job.ending is not None:
         return job
     if round_ is None or (check.members and check.round_uid != round_.uid):
         return replace(job, peer_check=PeerCheck()) if check.members or check.apart else job
-    if job.cause_open and check.round_uid != round_.uid and round_.has_ended:
-        job = _begin(job, round_, now)
-    check = job.peer_check
-    if check.due_at is not None and (now >= check.due_at or _is_complete(job)):
-        job = _finish(job, round_, now)
-    return _keep_apart(job, now) if job.peer_check.apart else job
+    return _keep_apart(job, now) if check.apart else job
 
 
 def wanted(job: Job) -> tuple[tuple[NodeUid, ...], tuple[Offer, ...]] | None:
@@ -104,7 +109,7 @@ def _is_complete(job: Job) -> bool:
     return all(_reaches(job, uid, other) is not None for uid in members for other in members if uid != other)
 
 
-def _finish(job: Job, round_: Round, now: float) -> Job:
+def _finish(job: Job, round_: Round, now: float) -> Examined:
     broken = _broken(job)
     out = _to_leave_out(broken, round_)
     apart = job.peer_check.apart.update(
@@ -113,14 +118,13 @@ def _finish(job: Job, round_: Round, now: float) -> Job:
     library = job.peer_check.library
     job = replace(job, peer_check=PeerCheck(round_uid=round_.uid, apart=apart, library=library))
     if not broken:
-        return job
+        return job, None
     node, at = job.nodes[out[0]], min(it.at for it in round_.causes)
     text = _describe(job, broken) + (f" on the network path of {library}" if library and node.paths else "")
     cause = Cause(kind=CauseKind.NETWORK, at=at, text=text, uid=node.uid, name=node.name)
-    job = replace(job, round=replace(round_, causes=(cause,)))
     for uid in out:
         job = sit_out(job, job.nodes[uid], now + AGAIN_S, SitOut.UNREACHABLE, now)
-    return job
+    return job, (cause,)
 
 
 def _broken(job: Job) -> list[tuple[NodeUid, NodeUid]]:

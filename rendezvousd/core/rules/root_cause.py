@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 from rendezvousd.common.model import DIVERGED, HOPELESS, MISTAKE, SPAWN, Outcome, WorkerGroupPhase
-from rendezvousd.common.vitals import BY_CHAOS
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.culprits import CAUSES_MAX, hopeless
 from rendezvousd.core.exit_text import timeout_in
@@ -28,7 +27,7 @@ def add_cause(job: Job, cause: Cause, now: float) -> Job:
     if len(round_.causes) >= CAUSES_MAX and _order(cause) >= _order(round_.causes[-1]):
         return job  # thousands of victims must not sort the causes again
     if (cause.kind.is_failure or cause.kind is CauseKind.NODE_LOST) and alerts.of_round(job).has_chaos:
-        cause = replace(cause, text=cause.text + BY_CHAOS)
+        cause = replace(cause, text=f"{cause.text} (after a fault of --chaos)", by_chaos=True)
     causes = tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])
     if round_.broken_at is not None:
         return replace(job, round=replace(round_, causes=causes))
@@ -111,6 +110,8 @@ def fix_root_cause(job: Job, now: float) -> Job:
     Why: A collective fails faster than a lease expires, so the first report often blames the wrong node.
     Checked in tests/daemon/unit/core/rules/test_root_cause.py.
 
+    Before that, `precedence.choose_root_cause` has let further evidence correct this order.
+
     While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
     the first one to fail may exit last (rdzv.node.agent.first_failure).
     """
@@ -134,8 +135,11 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
         job = replace(job, work=work)
         if trying.streak.was_free:
             backoff = replace(backoff, short_rounds=min(backoff.short_rounds, job.backoff.short_rounds))
-    note = "; ".join(filter(None, (cause.note, ruling.note)))
-    final = replace(round_, final=True, causes=(replace(cause, note=note), *others))
+    if trying is not None and trying.was_try and ruling.note == trying.note:
+        cause = replace(cause, try_note=ruling.note)
+    else:
+        cause = replace(cause, note="; ".join(filter(None, (cause.note, ruling.note))))
+    final = replace(round_, final=True, causes=(cause, *others))
     job = replace(job, round=final, backoff=backoff, apart_at=_apart_at(job, round_))
     job = bad_hosts.review(job, ruling.ledger, now, ruling.refuted)
     if recurring.of_round(job.work.streak.sightings, round_.number) is not None:

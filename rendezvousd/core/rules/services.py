@@ -18,6 +18,7 @@ from rendezvousd.core.model import (
     Cause,
     CauseKind,
     Departure,
+    Examined,
     Failure,
     Job,
     MembershipEnd,
@@ -92,18 +93,17 @@ def too_late(job: Job, failure: Failure, at: float) -> Cause:
     return Cause(kind=CauseKind.WORKER_FAILED, at=at, text=text, uid=seat.uid, name=seat.name, failure=failure)
 
 
-def blame(job: Job) -> Job:
-    """Return the job in which a failure has the side of the services. They report it before their end."""
-    round_ = job.round
-    if round_ is None or not round_.services or job.ending is not None or not job.cause_open or not round_.has_ended:
-        return job
+def examine(job: Job, round_: Round, _now: float) -> Examined:
+    """Add to the text of a worker's failure whether each service was ready, and which errors it had printed."""
+    if not round_.services:
+        return job, None
     cause = round_.causes[0]
     with_errors_first = sorted(round_.services, key=lambda seat: not readiness.state_of(job, round_, seat).errors)
     sides = filter(None, (_side(job, round_, seat) for seat in with_errors_first))
     text = "".join(f"; {side}" for side in islice(sides, SIDES_MAX))
     if not cause.kind.is_failure or text in cause.text:
-        return job
-    return replace(job, round=replace(round_, causes=(replace(cause, text=cause.text + text), *round_.causes[1:])))
+        return job, None
+    return job, (replace(cause, text=cause.text + text), *round_.causes[1:])
 
 
 def _side(job: Job, round_: Round, seat: Seat) -> str:

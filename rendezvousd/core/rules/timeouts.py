@@ -13,14 +13,14 @@ from rendezvousd.common.stacks import raised_in
 from rendezvousd.core import places
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.hang import Culprit
-from rendezvousd.core.model import Job, Round
+from rendezvousd.core.model import Examined, Job, Round
 from rendezvousd.core.rules.hangs import hung
 
 UNASKED = 0
 
 
-def blame(job: Job) -> Job:
-    """Return the job with the cause of its broken round replaced, if the ends of all members show a better one.
+def examine(job: Job, round_: Round, _now: float) -> Examined:
+    """Blame the worker that has not entered a collective in which the others have timed out.
 
     Rule "Timeout": If a timeout of NCCL, gloo or the store breaks a round, each node reports which workers had entered
     the collective. The root cause is a worker that had not, and it says where each rank was.
@@ -32,12 +32,9 @@ def blame(job: Job) -> Job:
     timeout of gloo or of `init_process_group`. If all ranks have entered the collective, stacks cannot show the cause,
     because each rank waits wherever it next reads a result from its GPU.
     """
-    round_ = job.round
-    if round_ is None or job.ending is not None or not job.cause_open or not round_.has_ended:
-        return job
     failure = round_.causes[0].failure
     if failure is None or not failure.likely_secondary or job.peer_check.round_uid == round_.uid:
-        return job
+        return job, None
     groups = ((seat, job.nodes[seat.uid].worker_group) for seat in round_.seats if seat.uid in job.nodes)
     found = [
         (worker, seat)
@@ -52,17 +49,17 @@ def blame(job: Job) -> Job:
     elif lasted := timeout_in(failure.text):
         culprit = _by_stacks(workers)
     else:
-        return job
+        return job, None
     workers = _with_victims(workers, round_)
     where = places.describe(workers, round_.world_size)
     if not culprit.workers:
         unknown = "" if places.show_different_calls(workers) else "it is not known which worker is the reason"
         note = "; ".join(filter(None, (lasted, unknown, where)))
-        return replace(job, round=replace(round_, causes=(replace(round_.causes[0], note=note), *round_.causes[1:])))
+        return job, (replace(round_.causes[0], note=note), *round_.causes[1:])
     if not culprit.workers[0].stack and culprit.workers[0].no_stack:
         culprit = replace(culprit, why=f"{culprit.why}; {culprit.workers[0].no_stack}")
     cause = hung(culprit, {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at)
-    return replace(job, round=replace(round_, causes=(replace(cause, note=where),)))
+    return job, (replace(cause, note=where),)
 
 
 def _with_victims(workers: list[WorkerEvidence], round_: Round) -> list[WorkerEvidence]:

@@ -41,7 +41,9 @@ def test_the_compile_cache_is_advised_only_if_a_new_node_has_compiled_in_a_resta
 
 
 def test_a_package_that_any_zygote_has_refused_is_not_advised(shown):
-    untested = [{"package": name, "reason": f"it {UNTESTED}", "cost_ms": 900} for name in ("ray", "slow")]
+    untested = [
+        {"package": name, "reason": f"it {UNTESTED}", "cost_ms": 900, "is_untested": True} for name in ("ray", "slow")
+    ]
     refused = [{"package": "ray", "reason": "it starts 1 thread(s)", "cost_ms": 100}]
     assert "--learn-packages=slow would" in shown({"not_preloaded": untested}, {"not_preloaded": refused})
 
@@ -50,4 +52,4 @@ def test_a_refusal_is_the_reason_of_a_package_with_untested_parts():
     lesson = Lesson((), (), 0.0)
     lesson.left_out["forecast.auto"] = ["ray", "starts a thread"]
     lesson.done(named_task((), is_slow=False), ["forecast.models"])
-    assert lesson.not_preloaded() == [("forecast", "it imports ray, which starts a thread", 0.0)]
+    assert lesson.not_preloaded() == [("forecast", "it imports ray, which starts a thread", 0.0, False)]

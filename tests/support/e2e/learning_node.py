@@ -76,7 +76,7 @@ class LearningNode(WarmNode):
     async def learned(self):
         """Wait for a zygote that has learned from the last run. Return the reasons of the packages that it lacks."""
         await until(lambda: self.learning and self.learning[-1].state == "learned", "the zygote has learned")
-        return {package: reason for package, reason, _ in self.learning[-1].not_preloaded}
+        return {package: reason for package, reason, *_ in self.learning[-1].not_preloaded}
 
 
 @asynccontextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import signal as signals
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Wa
 from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import COLLECTIVE, IN_DOUBT, NOT_FINITE, PROBED, SPAWN, Outcome
 from rendezvousd.common.releases import OLDEST, VERSION
 from rendezvousd.common.text import headline, listed, one_line, size_text
@@ -19,14 +19,12 @@ from rendezvousd.common.verdicts import Resume, Verdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
-_LAST_FAULT = re.compile(r"; in the last one, .*|(?<=its workers no longer start): .*", re.DOTALL)
 
-
-def waiting(status: Waiting, text: str) -> str:
-    """`text`: the explanation of the daemon."""
+def waiting(status: Waiting, text: str, about: About = About.OTHER) -> str:
+    """`text`: the explanation of the daemon. That of a routine wait is a whole line."""
     if not text:
         return f"waiting ({status.reason.value})"
-    return text if text.startswith("waiting") else f"waiting: {text}"
+    return text if about is About.ROUTINE else f"waiting: {text}"
 
 
 def how_to_end_job(run_id: str, endpoints: str, host: str) -> str:
@@ -37,11 +35,6 @@ def how_to_end_job(run_id: str, endpoints: str, host: str) -> str:
 
 def passed_over(*, is_confirmed: bool) -> str:
     return f"waiting: this node is a spare, because its host {'is' if is_confirmed else 'may be'} bad"
-
-
-def without_last_fault(alert: str) -> str:
-    """Return an alert about a host for a node that prints the cause of that round."""
-    return _LAST_FAULT.sub("", alert)
 
 
 def stopping(left_s: float) -> str:

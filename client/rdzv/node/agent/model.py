@@ -131,7 +131,7 @@ class Startup(Struct, frozen=True, kw_only=True):
     round: int  # 0: it has had none
     phases: Mapping[str, float]  # seconds of those that are known, by their names in the protocol
     learning: str
-    not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
+    not_preloaded: tuple[tuple[str, str, float, bool], ...]  # package, reason, seconds, is only untested
     resumed: Resumed = Resumed()
     compiled_s: float = 0.0  # a part of the first step
     has_compile_cache: bool = False

@@ -30,7 +30,7 @@ from rendezvousd.common.model import (
     RescueState,
     WorkerGroupPhase,
 )
-from rendezvousd.common.verdicts import STEPPING_ASIDE
+from rendezvousd.common.text_tags import STEPPING_ASIDE
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent

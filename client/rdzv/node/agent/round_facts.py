@@ -68,7 +68,8 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.text import cut, exception_at
-from rendezvousd.common.verdicts import STEPPING_ASIDE, error_of
+from rendezvousd.common.text_tags import STEPPING_ASIDE
+from rendezvousd.common.verdicts import error_of
 from rendezvousd.common.vitals import RefusedUpdate
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show

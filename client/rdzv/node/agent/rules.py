@@ -39,7 +39,7 @@ from rdzv.node.agent.state import Agent
 from rdzv.node.agent.taken_files import WITHOUT_FILES
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
-from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
+from rendezvousd.common.text_tags import OF_COMMANDS, OF_SUBMISSIONS
 
 WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a running job
 STORE_GIVE_UP_S = 30.0  # after failing this long to open a bootstrap store, something is wrong with the host

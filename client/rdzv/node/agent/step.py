@@ -95,8 +95,8 @@ from rdzv.node.agent.rules import (
 )
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, report
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.calls import OTHER_HOST
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
+from rendezvousd.common.text_tags import OTHER_HOST
 
 __all__ = [
     "PASSED_ON",

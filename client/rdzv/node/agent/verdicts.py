@@ -10,7 +10,8 @@ from rdzv.node.agent.model import Assignment, Cause, DesiredState, Failure, Work
 from rdzv.node.agent.orders import LogLine, Order, TakeBackRescue, Topic
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import HANG, STEPPING_ASIDE, Resume, Verdict, error_of
+from rendezvousd.common.text_tags import STEPPING_ASIDE
+from rendezvousd.common.verdicts import HANG, Resume, Verdict, error_of
 
 
 def received(agent: Agent, desired: DesiredState) -> Agent:

@@ -6,7 +6,7 @@ import re
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import messages, waits
+from rdzv.node.agent import waits
 from rdzv.node.agent.facts import Alerted, AtRisk, ChaosFault, Measured, Stalled
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import WorkerGroup
@@ -68,7 +68,9 @@ def _concerns(agent: Agent, alert: Alert) -> bool:
 
 
 def _text_of(agent: Agent, alert: Alert) -> str:
-    return messages.without_last_fault(alert.text) if _was_member(agent, alert) else alert.text
+    """Return the text of an alert. A member has printed the cause of its round, so one about a host leaves that out."""
+    repeated = next((host.fault_chars for host in agent.hosts.bad if host.text == alert.text), 0)
+    return alert.text[:-repeated] if repeated and _was_member(agent, alert) else alert.text
 
 
 def _was_member(agent: Agent, alert: Alert) -> bool:

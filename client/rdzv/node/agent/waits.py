@@ -62,7 +62,7 @@ def for_seat(agent: Agent, status: Waiting, desired: DesiredState, now: float) -
         return stopping
     group = agent.worker_group
     cause_known = group is not None and agent.cause_printed[0] == group.round_uid
-    text = messages.waiting(status, without_cause(desired, is_known=cause_known))
+    text = messages.waiting(status, without_cause(desired, is_known=cause_known), desired.about)
     kind = desired.about
     if agent.worker_group is None and kind in (About.NO_ROOM, About.BEHIND_JOB):
         text += _how_to_end_job(agent)

@@ -501,9 +501,11 @@ def startup_pb(startup: Startup) -> pb.Startup:
     message.has_compile_cache = startup.has_compile_cache
     for name, seconds in startup.phases.items():
         setattr(message, f"{name}_ms", round(seconds * 1000))
-    for package, reason, seconds in startup.not_preloaded:
+    for package, reason, seconds, is_untested in startup.not_preloaded:
         package, reason = (text[:200].encode(errors="replace").decode() for text in (package, reason))
-        message.not_preloaded.add(package=package, reason=reason, cost_ms=math.ceil(seconds * 1000))
+        message.not_preloaded.add(
+            package=package, reason=reason, cost_ms=math.ceil(seconds * 1000), is_untested=is_untested
+        )
         if message.ByteSize() > STARTUP_BYTES:
             del message.not_preloaded[-1]
             break

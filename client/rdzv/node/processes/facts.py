@@ -137,7 +137,7 @@ class Learning:
     """How far the zygote has learned the script's imports."""
 
     state: str  # "waiting", "learning", "learned", "off", or "ended, because ..."
-    not_preloaded: tuple[tuple[str, str, float], ...] = ()  # package, reason, seconds in each worker
+    not_preloaded: tuple[tuple[str, str, float, bool], ...] = ()  # package, reason, seconds, is only untested
 
 
 ProcessFact: TypeAlias = (

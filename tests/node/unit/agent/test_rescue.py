@@ -21,7 +21,7 @@ from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
 from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerGroupPhase
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses
-from rendezvousd.common.verdicts import STEPPING_ASIDE
+from rendezvousd.common.text_tags import STEPPING_ASIDE
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
 from tests.node.unit.agent.rescuing_node import LOST, TRAINING, arm, armed, breaks, holding, says, wakes, writing
 

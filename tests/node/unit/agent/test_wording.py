@@ -11,6 +11,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.common.verdicts import Resume, Verdict
 from rendezvousd.core.explain import explain_spare
@@ -134,7 +135,6 @@ LINES: dict[str, list[str]] = {
     "old_daemon": [messages.old_daemon("head.example.org:29400")],
     "replaced": [messages.replaced("0.14.0")],
     "passed_over": [messages.passed_over(is_confirmed=False)],
-    "without_last_fault": [messages.without_last_fault("host b is bad: its workers no longer start: " + "x " * 50)],
     "how_to_continue": [messages.how_to_continue("/r/1", is_job_over=True)],
     "shards_written": [messages.shards_written(1200, 48 * 10**9, 12.0, "/it.shards")],
     "slots_in_the_way": [messages.slots_in_the_way(144 * 10**9)],
@@ -170,7 +170,7 @@ def test_a_message_fits_80_columns_without_a_break_inside_a_fact(text: str) -> N
 def test_neither_a_wait_nor_its_cause_is_printed_twice() -> None:
     status = Waiting(reason=WaitReason.GATHERING)
     explained = "waiting for workers to stop on b; round 1 broke because rank 0 on b exited with code 1"
-    assert messages.waiting(status, explained) == explained
+    assert messages.waiting(status, explained, About.ROUTINE) == explained
     assert messages.waiting(status, "1 of 2 nodes joined, 9 s left").startswith("waiting: 1 of 2")
     assert messages.waiting(status, "") == "waiting (gathering)"
 

@@ -32,7 +32,7 @@ from rdzv.rescue.worker.process import file_events, set_up
 from rdzv.rescue.worker.stores.slots import bringing, pace, pressure
 from rdzv.rescue.worker.torch_hooks import TorchHooks
 from rendezvousd.common.memory_file import memory_file
-from rendezvousd.common.verdicts import STEPPING_ASIDE
+from rendezvousd.common.text_tags import STEPPING_ASIDE
 
 BATCHES = 6
 

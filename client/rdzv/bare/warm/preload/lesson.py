@@ -127,19 +127,22 @@ class Lesson:
             self._needed_s = max(self._worth_s, 2 * self._needed_s)
         self._sum_news()
 
-    def not_preloaded(self) -> list[tuple[str, str, float]]:
-        """Return each package that workers import themselves, the reason, and the seconds. The slowest comes first."""
+    def not_preloaded(self) -> list[tuple[str, str, float, bool]]:
+        """Return each package that workers import themselves, the reason, the seconds, and whether it is only untested.
+        The slowest comes first."""
         reasons: dict[str, str] = {}
         for name, (cause, does) in self.left_out.items():
             if name == cause:
                 reasons[package_of(name)] = f"it {does}" if "." not in name else f"{name} {does}"
             else:
                 reasons.setdefault(package_of(name), f"it imports {cause}, which {does}")
+        refused = set(reasons)
         for name in self._untested:  # a refusal comes first, because no option overrides it
             reasons.setdefault(package_of(name), f"it {UNTESTED}")
         seconds = dict.fromkeys(reasons, 0.0)
         for name, took_s in self._seconds.items():
             if name in self._untested or any(part in self.left_out for part in lineage(name)):
                 seconds[package_of(name)] += took_s
-        found = [(name, reasons[name], seconds[name]) for name in reasons if seconds[name] or not is_standard(name)]
+        shown = (name for name in reasons if seconds[name] or not is_standard(name))
+        found = [(name, reasons[name], seconds[name], name not in refused) for name in shown]
         return sorted(found, key=lambda it: (-it[2], it[0]))

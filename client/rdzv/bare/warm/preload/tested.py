@@ -40,7 +40,6 @@ _DISTRIBUTIONS = {
     "yaml": ("pyyaml",),
 }
 _ANY_BUILD = ("torch", "rdzv")  # the first zygote has them
-# `rdzvctl startup` knows this reason by the name of the option.
 UNTESTED = "is neither tested nor in --learn-packages"
 
 

@@ -37,8 +37,8 @@ def causes(page: dict[str, Any] | None, end: Exit) -> Section:
         return Section("Causes", "The daemon was lost, and with it the history of the job.", items)
     # Only the events outlive a failover.
     texts = {
-        number: text.partition(" broke: ")[2]
-        for _, _, kind, number, text, *_ in page["events"]
+        number: text[more[2] if more[2:] else 0 :]  # a daemon of 0.12 does not send where the cause begins
+        for _, _, kind, number, text, *more in page["events"]
         if kind == "round broke"
     }
     texts |= {round_["number"]: round_["cause"] for round_ in page["timeline"]["rounds"] if round_["cause"]}

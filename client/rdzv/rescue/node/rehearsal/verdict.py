@@ -16,7 +16,7 @@ from rdzv.rescue.worker.rehearsal import GAP, RESUME
 from rdzv.rescue.worker.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rdzv.rescue.worker.stores.slots import cover
 from rendezvousd.common.text import listed, size_text
-from rendezvousd.common.verdicts import STEPPING_ASIDE
+from rendezvousd.common.text_tags import STEPPING_ASIDE
 
 SHOWN = 4  # names in a line
 _PARTS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.common.vitals import BY_CHAOS, STALL, STALL_OVER, WAIT, Stall
+from rendezvousd.common.vitals import STALL, STALL_OVER, WAIT, Stall
 from rendezvousd.core.rules import alerts
 from tests.support.job_sim import JobSim, failure
 from tests.support.vitals import measures, members
@@ -93,7 +93,7 @@ def test_only_the_round_with_a_fault_of_chaos_has_the_mark():
         measures(sim, node, has_chaos=has_chaos)
         node.fail(sim.now, failure())
         sim.exchange()
-        marks.append(sim.job.last_cause.text.endswith(BY_CHAOS))
+        marks.append(sim.job.last_cause.by_chaos)
     assert marks == [True, False]
 
 
