@@ -110,6 +110,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "tuple[int, ...]": st.lists(st.integers(0, 2**32 - 1), max_size=2).map(tuple),
     "str": TEXT,
     "int": st.integers(0, 99),
+    "int | None": st.none() | st.integers(0, 99),
     "bool": st.booleans(),
     "float": INSTANTS,
     "float | None": st.none() | INSTANTS,

@@ -184,6 +184,7 @@ def test_a_job_that_trains_after_an_outage_does_not_fail_on_every_start():
         state="running",
         round_age_s=15,
         last_break=cause("worker-failed", "rank 1 on b exited with code 1; outage: next try in 4 s"),
+        tried_cause="rank 1 on b exited with code 1",
         nodes=[msgspec.structs.replace(node("b", "running"), progress=progress)],
     )
     found = why_job(replace(trains, events=[event("round-broke", number, "worker-failed") for number in (1, 2)]))
@@ -209,7 +210,8 @@ def after_two_failures(nodes, round_age_s=5, **changes):
 
 @pytest.mark.parametrize("state", ["spare", "cooling down", "unfit"])
 def test_a_job_that_has_replaced_a_suspect_runs_and_both_answers_have_its_standing(state):
-    suspect = msgspec.structs.replace(node("b", state), oddity="host b may be bad: it alone has broken 3 rounds")
+    oddity = "host b may be bad: it alone has broken 3 rounds"
+    suspect = msgspec.structs.replace(node("b", state), oddity=oddity, is_suspect=True)
     older = {"bad-node": "host b may be bad: it alone has broken 2 rounds"}
     explain = "the round is full" if state == "spare" else ""
     found = after_two_failures([node("a", "running"), suspect], alerts=older, round_nodes=4, spares_explain=explain)
