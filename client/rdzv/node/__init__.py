@@ -6,6 +6,7 @@ launcher/    executes them, and reports what happens
 connection/  the stream to the daemon
 hosting/     a daemon that this node hosts
 processes/   the launcher's side of keeper, spawner, zygote and store server
+schedulers/  what we know of Slurm, Kubernetes and the others
 output/      console and log files
 ssh/         --hosts: runs the daemon, and starts a launcher on each host
 wrap/        --wrap: runs another tool's command, and starts launchers for it

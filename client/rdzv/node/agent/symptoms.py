@@ -40,7 +40,6 @@ _LOCAL_RANK_OPTION = re.compile(r"--local[-_]rank\b")
 _DECLARES_LOCAL_RANK = re.compile(r"""^[^#\n]*add_argument\([^)]*?['"](--local[-_]rank)['"]""", re.MULTILINE)
 _READS_LOCAL_RANK = re.compile(r"""['"]LOCAL_RANK['"]|\.local_rank\s*=(?!=)""")
 _USES_LOCAL_RANK = re.compile(r"""\.local_rank\b|\[['"]local_rank['"]\]""")
-_IN_SLURM_STEP = ("SLURM_STEP_ID", "OMPI_COMM_WORLD_SIZE", "PMI_RANK")
 
 
 def of_failure(
@@ -165,17 +164,6 @@ def of_local_rank(script: str, sources: Sequence[str]) -> str:
     return (
         f"{script} declares {declared[1]} and never reads LOCAL_RANK, so all workers may take one device; "
         f"add {declared[1]}='${{local_rank}}' to its arguments"
-    )
-
-
-def of_batch_script(environ: Mapping[str, str]) -> str:
-    """Return a line for the case that this launcher stays alone, if a batch script of several nodes has started it."""
-    nodes = environ.get("SLURM_JOB_NUM_NODES", "1")
-    if nodes == "1" or any(name in environ for name in _IN_SLURM_STEP):
-        return ""
-    return (
-        f"this allocation has {nodes} nodes, and its script runs only on the first; "
-        "put `srun --ntasks-per-node=1` before rdzvrun"
     )
 
 

@@ -7,7 +7,6 @@ arguments.py     finds the options and the script in the command line
 options.py       Options: all options of rdzvrun, parsed and checked
 node_options.py  NodeOptions: the part of them that both launchers have
 rendezvous.py    where the nodes meet
-scheduler.py     the defaults that come from a scheduler
 command.py       what a node runs, for the daemon to compare
 nesting.py       keeps a launcher in a worker out of that worker's job
 devices.py       counts accelerators for --nproc-per-node

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
 from rdzv.node.cli import other_launchers
-from rdzv.node.cli.option_table import ARGUMENTS, DESCRIPTION, EPILOG, GROUPS, SHORT_HELP, Argument
+from rdzv.node.cli.help_texts import DESCRIPTION, EPILOG, SHORT_HELP
+from rdzv.node.cli.option_row import Argument
+from rdzv.node.cli.option_table import ARGUMENTS, GROUPS
 from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.node.cli.values import QuotedValueError
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest

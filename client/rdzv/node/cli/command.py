@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from rdzv.node.schedulers import mpi, slurm
+
 # A script's argument whose value differs between the nodes of one job.
 _OF_NODE = re.compile(r"-*(?:\w+\.)*(?:node|machine|group|host)[-_](?:rank|id|index|idx)")
 
@@ -72,13 +74,8 @@ def working_directory() -> str:
 
 def scheduler_step(environ: Mapping[str, str]) -> str:
     """Return the id of the call of `srun` or `mpirun` that has started this node and others. Empty: there is none."""
-    if environ.get("OMPI_COMM_WORLD_SIZE", "1") != "1":
-        return digest_of(environ.get("PMIX_NAMESPACE", ""))
-    several = environ.get("SLURM_STEP_NUM_TASKS", "1") != "1" or environ.get("SLURM_HET_SIZE")
-    step = environ.get("SLURM_STEP_ID", "")
-    if not several or not step or environ.get("SLURM_PTY_PORT"):
-        return ""
-    return digest_of(environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID", ""), step)
+    parts = mpi.shared_call(environ) or slurm.shared_call(environ)
+    return digest_of(*parts) if parts else ""
 
 
 def _common(args: Sequence[str]) -> Iterator[str]:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rdzv.bare import proc_tree
+from rdzv.node.schedulers import mpi, slurm
 from rendezvousd.common.cgroups import cgroups
 from rendezvousd.common.text_files import read_or_empty
 
@@ -51,7 +52,7 @@ def _few_cpus(workers: int, root: Path) -> str:
     if usable < len(os.sched_getaffinity(0)):
         return f"{share}; a quota limits them: raise the container's CPU limit"
     advised = min(CPUS_PER_WORKER * workers, of_host)
-    return f"{share}; their affinity limits them: give srun --cpus-per-task={advised}, or mpirun --bind-to none"
+    return f"{share}; their affinity limits them: give {slurm.with_cpus(advised)}, or {mpi.UNBOUND}"
 
 
 def _quotas(root: Path) -> Iterator[float]:

@@ -19,7 +19,8 @@ from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf
-from rdzv.node.cli.scheduler import scheduler_host, scheduler_job, scheduler_place, scheduler_submission
+from rdzv.node.schedulers import slurm
+from rdzv.node.schedulers.allocation import scheduler_host, scheduler_job, scheduler_submission
 from rendezvousd.common.services import Need
 
 SHUTDOWN_TIMEOUT_S = 30.0  # torchrun's
@@ -137,7 +138,7 @@ def complete(given: Described, entry: Entry | None, environ: Mapping[str, str]) 
         host_daemon=given.host_daemon if conf.is_host is None else "always" if conf.is_host else "never",
         submission=conf.submission or scheduler_submission(environ),
         # Slurm's label differs between all nodes, so it cannot name the domain of a segment.
-        topology=conf.topology or ("" if given.segment_size else scheduler_place(environ)),
+        topology=conf.topology or ("" if given.segment_size else slurm.node_id(environ)),
         machine=scheduler_host(environ),
         command=None if entry is None else _command(given, entry, environ),
         entry_digest=b"" if entry is None else entry.digest(),
@@ -167,7 +168,7 @@ def _round_sizes(given: NodeOptions) -> tuple[int, int]:
 def _command(given: NodeOptions, entry: Entry, environ: Mapping[str, str]) -> Command:
     """Return what this node runs. Other commands may have its run id if that comes from Slurm's allocation or from the
     default endpoint. Nodes with a role or with services are meant to run different commands."""
-    is_shared = (given.is_default_endpoint or environ.get("SLURM_JOB_ID")) and not given.run_id and not given.role
+    is_shared = (given.is_default_endpoint or slurm.is_in_job(environ)) and not given.run_id and not given.role
     is_shared = is_shared and not given.has_services
     follows = given.is_default_endpoint and given.node_rank  # it means the job of node 0
     return describe(

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
 from rdzv.node.cli.chaos import parse_chaos
+from rdzv.node.cli.option_row import Argument
 from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
 from rdzv.node.cli.values import (
     as_address,
@@ -27,39 +25,6 @@ from rdzv.node.cli.values import (
     quoting,
 )
 from rendezvousd.common.values import boolean, choice, seconds, whole
-
-
-@dataclass(frozen=True, slots=True)
-class Argument:
-    """One option of rdzvrun. Its flags, its variable, its line in --help and its completion are derived from this."""
-
-    name: str
-    value: str | None  # its placeholder in the help; None: a flag
-    help: str
-    # Returns the value of `field`. None: the meaning depends on other options, so `options.parse` reads the text.
-    read: Callable[[str], object] | None = None
-    short: str | None = None
-    variable: bool = True  # PET_NAME sets its default
-    ours: bool = False  # torchrun does not have it
-    is_list: bool = False  # if it is given several times, its values are joined with commas
-
-    @property
-    def field(self) -> str:
-        """Return the name of the field of `Options` that has its type and its default."""
-        return f"{self.dest}_s" if self.value == "SECONDS" else self.dest
-
-    @property
-    def dest(self) -> str:
-        return self.name.replace("-", "_")
-
-    @property
-    def environment(self) -> str:
-        return f"PET_{self.dest.upper()}"
-
-    @property
-    def spellings(self) -> tuple[str, ...]:
-        return (f"--{self.name}",) if "-" not in self.name else (f"--{self.name}", f"--{self.dest}")
-
 
 GROUPS: dict[str, tuple[Argument, ...]] = {
     "most used": (
@@ -608,72 +573,3 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
 }
 
 ARGUMENTS: dict[str, Argument] = {argument.dest: argument for group in GROUPS.values() for argument in group}
-
-# The text of -h, which fits 24 lines of 80 columns. It names the options of "most used".
-SHORT_HELP = """\
-usage: rdzvrun [options] script.py [arguments of the script]
-
-Run a training script on this node as part of a PyTorch job, as torchrun does.
-
-example, on each of four nodes that share a folder:
-  rdzvrun --nnodes=4 --nproc-per-node=8 --max-restarts=3 --rdzv-id=myjob \\
-          --rdzv-endpoint=file:///shared/rendezvous train.py
-
-most used:
-  --nnodes N|MIN:MAX     number of nodes, or a range for an elastic job (1)
-  --nproc-per-node N     workers on this node; auto: one for each GPU (1)
-  --max-restarts N       worker failures that the whole job survives (0)
-  --hosts HOST,...       start all nodes from here, through ssh
-  --hang-timeout SECONDS restart the job after this long without a step
-  --rescue               after a failure, resume from an in-memory checkpoint
-  --rdzv-endpoint WHERE  HOST[:PORT] of the daemon or a node, or file:///FOLDER
-  --rdzv-id ID           name of the job, the same on all nodes
-  --wrap COMMAND ...     keep a launch command, such as accelerate launch
-  -m, --module           run a module, like python -m
-  --log-dir DIR          directory for log files of the workers
-
-rdzvrun --help lists all options and the exit codes.
-"""
-
-DESCRIPTION = """\
-Run a training script on this node as part of a PyTorch job, as torchrun does.
-
-examples:
-  # One node.
-  rdzvrun --max-restarts=3 --nproc-per-node=8 train.py
-
-  # Two hosts and a spare, through ssh.
-  rdzvrun --hosts=a,b,c --nnodes=2 --max-restarts=3 --nproc-per-node=8 train.py
-
-  # Four nodes that share a folder. Run this on each node, and on any spares.
-  rdzvrun --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
-          --rdzv-id=myjob --rdzv-endpoint=file:///shared/rendezvous train.py
-
-  # The same with `rendezvousd --secure` on the host "head", and its token.
-  export RENDEZVOUSD_TOKEN_FILE=/path/to/token
-  rdzvrun --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
-          --rdzv-id=myjob --rdzv-endpoint=head train.py
-
-  # Keep the launch command of another tool.
-  rdzvrun --max-restarts=3 --wrap accelerate launch train.py
-
-  # Spot nodes: after a failure, resume from an in-memory checkpoint.
-  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 train.py
-"""
-
-EPILOG = """\
-keys of --rdzv-conf (seconds, if not stated otherwise):
-{keys}
-
-exit codes:
-  0  the job succeeded
-  2  an option or the script is wrong
- 91  the infrastructure failed: run the job again
- 92  do not run the job again
- 93  the node was drained: run it again
- 94  gradients were not finite, also in a retry: do not run it again
- Otherwise, the code of the worker that failed first, or 128 + n for signal n.
-
-Options may be written with underscores. PET_NAME sets the default of --name.
-The manual is {manual}
-"""

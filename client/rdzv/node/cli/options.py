@@ -21,9 +21,10 @@ from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.rescue_places import LATEST, branch_option, rescue_places
-from rdzv.node.cli.scheduler import scheduler_job, scheduler_lineage
 from rdzv.node.cli.several_addresses import CURE, addresses
 from rdzv.node.cli.values import as_name, as_nnodes, as_seconds_or_auto, as_timeout, as_timeout_or_auto
+from rdzv.node.schedulers import slurm
+from rdzv.node.schedulers.allocation import scheduler_job, scheduler_lineage
 from rendezvousd.common.redaction import secret_values, without_secrets
 from rendezvousd.common.text import one_line
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
@@ -318,7 +319,7 @@ def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) ->
     if named not in ("", scheduler_job(environ)):  # that id separates no two runs of the scheduler's job
         options = replace(options, rescue_run=entry.lineage(named, ""))
     # The tasks of an array often differ in nothing else.
-    task = f"{LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}"
+    task = f"{LATEST} {slurm.array_task(environ)}"
     chain = entry.lineage(task, working_directory())
     relative = replace(entry, name=entry.name.removeprefix(working_directory() + "/"))
     options = replace(options, chain=chain, relative_chain=relative.lineage(task, ""))

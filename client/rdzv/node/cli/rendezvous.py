@@ -11,9 +11,10 @@ from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoi
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError
 from rdzv.node.cli.node_options import Described
 from rdzv.node.cli.rdzv_conf import ETCD_FILES
-from rdzv.node.cli.scheduler import scheduler_job
 from rdzv.node.cli.several_addresses import one_address
 from rdzv.node.cli.values import quoting
+from rdzv.node.schedulers import slurm
+from rdzv.node.schedulers.allocation import scheduler_job
 from rendezvousd.common.values import whole
 
 ETCD_BACKENDS = ("etcd", "etcd-v2")
@@ -114,10 +115,9 @@ def _at_master(options: Described, line: CommandLine, environ: Mapping[str, str]
 def _check_one_host(environ: Mapping[str, str]) -> None:
     """Raises UsageError if this command is known to run on several hosts. Each would train alone, as rank 0.
     Only the first one may lack an endpoint, because the others can have its address."""
-    if environ.get("SLURM_NODEID") == "0":
+    if slurm.node_id(environ) == "0":
         return
-    hosts = environ.get("SLURM_STEP_NUM_NODES", "")
-    if hosts not in ("", "1") and not environ.get("SLURM_PTY_PORT"):  # an interactive shell runs on one of them
+    if hosts := slurm.several_hosts(environ):
         raise UsageError(
             f"srun has started this command on {hosts} hosts, so it needs an endpoint where they meet: give all of "
             "them the same --rdzv-endpoint=HOST[:PORT], one of the nodes or a host where rendezvousd runs"

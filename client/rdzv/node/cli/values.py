@@ -7,12 +7,12 @@ import ipaddress
 import os
 import re
 import shlex
-import shutil
 import signal
 from collections.abc import Callable
 from typing import TypeVar
 
 from rdzv.net.endpoints import parse_endpoint
+from rdzv.node.schedulers import slurm
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, seconds
 
 T = TypeVar("T")
@@ -151,7 +151,7 @@ def as_nnodes(text: str) -> tuple[int, int]:
 
 def as_drain_notices(text: str) -> str:
     source = choice("aws", "gcp", "slurm")(text)
-    if source == "slurm" and shutil.which("scontrol") is None:
+    if source == "slurm" and not slurm.has_scontrol():
         raise ValueError("the program scontrol of Slurm is not on PATH here, so the state of this node cannot be read")
     return source
 

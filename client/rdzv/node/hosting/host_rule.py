@@ -22,6 +22,7 @@ from rdzv.net.listener import Listener, listener
 from rdzv.net.pinning import fetch
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.connection.tls_check import find_tls_problem
+from rdzv.node.schedulers import kubernetes, slurm
 from rendezvousd.common.addresses import is_ours, look_up
 from rendezvousd.common.certificates import looks_ours
 
@@ -106,10 +107,10 @@ def may_have_moved(host: str, environ: Mapping[str, str]) -> bool:
     with suppress(ValueError):
         ipaddress.ip_address(host.partition("%")[0])
         return False
-    if is_loopback(host) or environ.get("SLURM_JOB_ID"):
+    if is_loopback(host) or slurm.is_in_job(environ):
         return False
     own = os.uname().nodename
-    return bool(environ.get("KUBERNETES_SERVICE_HOST")) or host not in (own, own.partition(".")[0])
+    return bool(kubernetes.api_server(environ)) or host not in (own, own.partition(".")[0])
 
 
 def _may_host(rule: HostRule, name: _Name) -> bool:

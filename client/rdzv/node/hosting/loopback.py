@@ -18,15 +18,9 @@ from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.listener import Listener, listener
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.node_options import Described, NodeOptions
-from rdzv.node.cli.scheduler import first_host
+from rdzv.node.schedulers import slurm
+from rdzv.node.schedulers.allocation import has_several_hosts, is_later_host
 
-# The number of hosts of an allocation: Slurm, Torque, Grid Engine, Flux, Cobalt, SkyPilot and AWS Batch.
-_COUNTS = (
-    *("SLURM_JOB_NUM_NODES", "SLURM_NNODES", "SLURM_STEP_NUM_NODES", "SLURM_HET_SIZE", "PBS_NUM_NODES", "NHOSTS"),
-    *("FLUX_JOB_NNODES", "COBALT_JOBSIZE", "SKYPILOT_NUM_NODES", "AWS_BATCH_JOB_NUM_NODES"),
-)
-_HOST_FILES = ("PBS_NODEFILE", "OAR_NODEFILE")  # with one line for each slot
-_PLACES = ("SLURM_NODEID", "PBS_NODENUM", "SKYPILOT_NODE_RANK", "AWS_BATCH_JOB_NODE_INDEX")  # the first host has 0
 _HOST_NAME = "127.0.1.1"  # Debian and Ubuntu resolve a host's own name to this
 PEERS_S = 5.0  # for the other launchers of this host to start
 LOOK_S = 0.1
@@ -38,7 +32,7 @@ def opens(endpoints: Sequence[Endpoint], local_addr: str | None, environ: Mappin
         return False
     if local_addr is not None:
         return not is_loopback(local_addr)
-    return credentials.is_given(environ) or _has_several_hosts(environ)
+    return credentials.is_given(environ) or has_several_hosts(environ)
 
 
 async def stays_without_peers(options: NodeOptions, environ: Mapping[str, str]) -> bool:
@@ -88,7 +82,7 @@ def at_first_host(options: Described, environ: Mapping[str, str]) -> Described:
     there. `localhost` stays, because it may mean a job on each host, or a tunnel."""
     if [it.host for it in options.endpoints] != [_HOST_NAME] or not options.has_peers or options.host_daemon != "auto":
         return options
-    if not (host := first_host(environ)) or environ.get("SLURM_NODEID", "0") == "0":
+    if not (host := slurm.first_host(environ)) or slurm.node_id(environ, "0") == "0":
         return options
     endpoint = Endpoint(host, options.endpoints[0].port)
     note = f"the endpoint {_HOST_NAME} is a loopback address: using {endpoint}, the first host of this Slurm step"
@@ -101,22 +95,12 @@ def hosts_alone(options: NodeOptions, environ: Mapping[str, str], *, is_late: bo
     if not is_loopback(host := options.endpoints[0].host):
         cure = f"{host} is this host, whose node rank is {options.node_rank}; give all nodes the address of node 0"
         return cure if is_late and options.node_rank and options.min_nodes > 1 else ""
-    if not _has_several_hosts(environ):
+    if not has_several_hosts(environ):
         return ""
-    if not (is_late or options.node_rank or any(environ.get(name, "0") != "0" for name in _PLACES)):
+    if not (is_late or options.node_rank or is_later_host(environ)):
         return ""
-    name = first_host(environ) or "FIRST_HOST"
+    name = slurm.first_host(environ) or "FIRST_HOST"
     return (
         f"{host} is a loopback address; each host that has this endpoint waits at its own daemon; "
         f"give all nodes --rdzv-endpoint={name}:{options.endpoints[0].port}"
     )
-
-
-def _has_several_hosts(environ: Mapping[str, str]) -> bool:
-    if any(environ.get(name, "").isdecimal() and int(environ[name]) > 1 for name in _COUNTS):
-        return True
-    hosts = set(environ.get("LSB_MCPU_HOSTS", "").split()[::2])  # LSF: each host, and its slots
-    for path in filter(None, map(environ.get, _HOST_FILES)):
-        with suppress(OSError), open(path, errors="replace") as file:
-            hosts |= set(file.read().split())
-    return len(hosts) > 1

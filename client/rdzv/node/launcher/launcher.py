@@ -34,7 +34,6 @@ from rdzv.node.agent.vitals import lost_steps
 from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import Options
-from rdzv.node.cli.scheduler import started_nodes
 from rdzv.node.cli.services import MacroError
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
@@ -78,6 +77,7 @@ from rdzv.node.processes.ports import FreePorts, StoreError
 from rdzv.node.processes.scratch import remove_stale
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.stores import StoreServer, StoresUnavailable
+from rdzv.node.schedulers.slurm import started_nodes
 from rdzv.page.layout import CHECKPOINT, Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime

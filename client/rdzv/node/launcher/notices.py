@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import subprocess
 import urllib.request
 from collections.abc import Callable, Mapping
@@ -18,11 +17,11 @@ from http.client import HTTPException
 from urllib.error import HTTPError
 
 from rdzv.net.run_blocking import run_blocking
+from rdzv.node.schedulers import slurm
 
 ASK_S = {"aws": 5.0, "gcp": 5.0, "slurm": 60.0}  # between two questions. All nodes ask the same server of Slurm
 REPLY_S = 2.0
 FAILURES_QUIET = 2  # in a row, without a warning: the server may be busy
-SCONTROL_S = 20.0  # a busy server of Slurm needs seconds
 # The variables are those of the providers' own tools.
 AWS = ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://169.254.169.254")
 GCP = ("GCE_METADATA_HOST", "169.254.169.254")
@@ -41,7 +40,7 @@ async def notice(
     ask, failures = SOURCES[source], 0
     while True:
         try:
-            if reason := await run_blocking(lambda: ask(environ), within_s=2 * SCONTROL_S):
+            if reason := await run_blocking(lambda: ask(environ), within_s=2 * slurm.SCONTROL_S):
                 return reason
             failures = 0
         except (OSError, ValueError, HTTPException, subprocess.SubprocessError) as error:
@@ -84,17 +83,6 @@ def _gcp(environ: Mapping[str, str]) -> str:
     return "Google Cloud stops this instance for host maintenance" if event == "TERMINATE_ON_HOST_MAINTENANCE" else ""
 
 
-def _slurm(environ: Mapping[str, str]) -> str:
-    name = environ.get("SLURMD_NODENAME") or os.uname().nodename.partition(".")[0]
-    command = ["scontrol", "show", "node", name]
-    shown = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=SCONTROL_S, check=True).stdout
-    state = re.search(r"\bState=(\S+)", shown)  # such as MIXED+DRAIN
-    if state is None or not {"DRAIN", "FAIL"} & set(state[1].split("+")):
-        return ""
-    reason = re.search(r"^ *Reason=(.*?)(?: \[\S+@\S+\])?$", shown, re.MULTILINE)  # then who gave it, and when
-    return "Slurm drains this node" + (f": {reason[1]}" if reason is not None else "")
-
-
 def _fetch(url: str, headers: Mapping[str, str], method: str = "GET") -> str:
     """Return the reply. No proxy is asked. Raises OSError."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -107,4 +95,4 @@ def _fetch(url: str, headers: Mapping[str, str], method: str = "GET") -> str:
         raise
 
 
-SOURCES: dict[str, Callable[[Mapping[str, str]], str]] = {"aws": _aws, "gcp": _gcp, "slurm": _slurm}
+SOURCES: dict[str, Callable[[Mapping[str, str]], str]] = {"aws": _aws, "gcp": _gcp, "slurm": slurm.drain_reason}

@@ -13,8 +13,9 @@ from rdzv.node.agent import facts, program
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.command import digest_of, working_directory
 from rdzv.node.cli.options import Options
-from rdzv.node.cli.scheduler import LINEAGE, is_pod
 from rdzv.node.cli.script_source import as_script, script_digest
+from rdzv.node.schedulers.allocation import LINEAGE
+from rdzv.node.schedulers.kubernetes import is_pod
 from rendezvousd.common import aio
 from rendezvousd.common.program import Program
 

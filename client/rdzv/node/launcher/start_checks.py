@@ -14,6 +14,7 @@ from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import how_to_install, other_environment
+from rdzv.node.schedulers import slurm
 from rendezvousd.common import aio
 from rendezvousd.common.vitals import CHECKPOINT
 
@@ -48,7 +49,7 @@ class StartChecks:
                 texts = await run_blocking(partial(sources, options), within_s=FILE_S)
                 if text := symptoms.of_local_rank(options.training_script, texts):
                     self._warn(text)
-        if options.max_nodes > 1 and (text := symptoms.of_batch_script(self._environ)):
+        if options.max_nodes > 1 and (text := slurm.batch_script_warning(self._environ)):
             await asyncio.sleep(ALONE_S)
             if symptoms.is_alone(self._agent().desired_state):
                 self._warn(text)

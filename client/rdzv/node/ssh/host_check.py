@@ -20,9 +20,9 @@ from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.node.cli.devices import BrokenHost
 from rdzv.node.cli.options import Options, UsageError, parse
-from rdzv.node.cli.scheduler import scheduler_host
 from rdzv.node.cli.script_source import as_script, project_files, read_source, script_digest, text_digest
 from rdzv.node.processes import interpreter
+from rdzv.node.schedulers.allocation import scheduler_host
 from rdzv.node.ssh import shim, variables
 from rdzv.node.ssh.host_files import HostFiles
 from rdzv.node.ssh.protocol import Host, Request, Running, Verdict, notice_of

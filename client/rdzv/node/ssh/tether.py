@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from rdzv.net.endpoints import Endpoint
 from rdzv.node.cli.command import digest_of
-from rdzv.node.cli.scheduler import scheduler_job
+from rdzv.node.schedulers.allocation import scheduler_job
 from rdzv.node.ssh import host_check, shim
 from rdzv.node.ssh.host_files import HostFiles
 from rdzv.node.ssh.protocol import BEAT_S, Beat, Host, Launch, Order, Request, encode, order_of

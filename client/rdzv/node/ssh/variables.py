@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from rdzv.net import credentials
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import digest_of
+from rdzv.node.schedulers import allocation, kubernetes
 from rendezvousd.common.redaction import has_secret_form, is_credential, secret_values
 
 GPUS = "CUDA_VISIBLE_DEVICES"
@@ -20,12 +21,10 @@ _OF_LOGIN = re.compile(
     r"|TERM|TERMCAP|TERM_.*|COLORTERM|COLUMNS|LINES|LS_COLORS|PS[0-4]|PROMPT_COMMAND|HIST(?:FILE|SIZE|FILESIZE|CONTROL)"
     r"|TMUX.*|STY|WINDOWID|(?:SSH|DBUS|SUDO|GPG|WAYLAND|VSCODE|SYSTEMD|WSL|BASH_FUNC)_.*|KRB5CCNAME|MOTD_SHOWN"
     r"|XDG_(?:RUNTIME_DIR|SESSION_.*|SEAT.*|VTNR)|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET|LISTEN_(?:FDS|PID|FDNAMES)"
-    r"|NVIDIA_VISIBLE_DEVICES|NODE_NAME|POD_(?:NAME|NAMESPACE|IP)|KUBERNETES_.*"
+    rf"|NVIDIA_VISIBLE_DEVICES|{kubernetes.POD_VARIABLES}"
 )
 _OF_SCHEDULER = re.compile(
-    r"(?:SLURMD?|SRUN|PBS|LSB|LSF|SGE|COBALT|OAR|JOBSET|PMIX?|OMPI_COMM_WORLD|OMPI_MCA_(?:orte|ess))_.*"
-    r"|FLUX_(?:JOB|TASK)_.*|FLUX_URI|TORCHX_JOB_ID|MASTER_(?:ADDR|PORT)"
-    r"|(?:LOCAL_|GROUP_|ROLE_|NODE_)?(?:RANK|WORLD_SIZE)"
+    rf"{allocation.OWN_VARIABLES}|MASTER_(?:ADDR|PORT)|(?:LOCAL_|GROUP_|ROLE_|NODE_)?(?:RANK|WORLD_SIZE)"
 )
 # They name the devices or the folders of one host, and a user may have meant them for all. So a line names them.
 _OF_HOST = re.compile(r"(?:CUDA|HIP|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK")

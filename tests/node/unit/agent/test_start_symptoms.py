@@ -8,6 +8,7 @@ from rdzv.node.agent import symptoms
 from rdzv.node.cli.options import parse
 from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import other_environment
+from rdzv.node.schedulers import slurm
 
 pytestmark = pytest.mark.smoke
 
@@ -90,7 +91,7 @@ def test_the_sources_follow_each_form_of_an_import(tmp_path, files):
     [(BATCH, True), ({}, False), ({"SLURM_JOB_NUM_NODES": "1"}, False), ({**BATCH, "SLURM_STEP_ID": "0"}, False)],
 )
 def test_a_batch_script_of_several_nodes_needs_srun(environ, warns):
-    assert ("srun" in symptoms.of_batch_script(environ)) == warns
+    assert ("srun" in slurm.batch_script_warning(environ)) == warns
 
 
 @pytest.mark.parametrize("variable", ["VIRTUAL_ENV", "CONDA_PREFIX"])

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rdzv.node.cli.scheduler import scheduler_host
 from rdzv.node.launcher.events import hosts_file
 from rdzv.node.launcher.events.bad_hosts import BadHostsFile
+from rdzv.node.schedulers.allocation import scheduler_host
 from rendezvousd.common.notices import ALERT, BAD_HOST, LOST_HOST, Event, Queue, message
 
 NOON = 1769860800.0  # of 2026-01-31

@@ -11,11 +11,11 @@ from rdzv.node.agent import events
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
-from rdzv.node.cli.scheduler import scheduler_place
 from rdzv.node.launcher.events.bad_hosts import BadHostsFile
 from rdzv.node.launcher.events.command import EventCommand
 from rdzv.node.processes.facts import HelperEnded
 from rdzv.node.processes.supervisor import Supervisor
+from rdzv.node.schedulers import slurm
 from rendezvousd.common import aio
 
 
@@ -32,7 +32,7 @@ class Notifier:
     ) -> None:
         self._options = options
         self._tasks = tasks
-        self._may_be_first = not options.node_rank and scheduler_place(environ) in ("", "0")
+        self._may_be_first = not options.node_rank and slurm.node_id(environ) in ("", "0")
         self._command = EventCommand(options.on_event, environ, supervisor, warn) if options.on_event else None
         self._file = BadHostsFile(options.bad_hosts_file, warn) if options.bad_hosts_file else None
         self._sending: asyncio.Task[None] | None = None
