@@ -85,7 +85,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         return RUN_AGAIN
     options = replace(options, warnings=(*options.warnings, *confines.warnings(options.nproc_per_node)))
     if outer:
-        from rdzv.node.agent.messages import nested
+        from rdzv.node.messages import nested
 
         options = replace(options, warnings=(nested(outer), *options.warnings))
     # Some schedulers send a warning to all processes of a node. Workers inherit that they ignore it.
@@ -112,7 +112,7 @@ def _for_debugger(options: Options) -> Options:
     """Return the options for workers that a debugger attaches to, and that may stand at a breakpoint for hours."""
     from dataclasses import replace
 
-    from rdzv.node.agent.limits import Limits
+    from rdzv.node.agent.diagnosis.limits import Limits
 
     warnings = (*options.warnings, UNDER_DEBUGGER)
     return replace(options, start_method="exec", hang_limits=Limits(), warn_after_s=0.0, warnings=warnings)
@@ -247,7 +247,8 @@ async def run_node(
     line; None: without one."""
     from rdzv.compat import debug_log
     from rdzv.net import credentials
-    from rdzv.node.agent import messages
+    from rdzv.node import messages
+    from rdzv.node.agent import messages as agent_messages
     from rdzv.node.agent.line_kinds import LineKind
     from rdzv.node.agent.orders import LogLine, Topic
     from rdzv.node.cli.node_options import with_node_name
@@ -273,7 +274,7 @@ async def run_node(
         # First of all lines, because nodes of one job that were given different ids are found by comparing it.
         if not options.standalone and options.run_id:
             why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
-            console.log(LogLine(Topic.NEWS, messages.run_id(options.run_id, why), kind=LineKind.RUN_ID), began_at)
+            console.log(LogLine(Topic.NEWS, agent_messages.run_id(options.run_id, why), kind=LineKind.RUN_ID), began_at)
         if options.is_default_endpoint:
             console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
         for note in options.notes:
@@ -320,7 +321,7 @@ async def _run_hosts(plan: Plan) -> NoReturn:
 async def _has_finished(options: Options, console: Console) -> bool:
     """Return whether an earlier job of a chain has succeeded, and report that as the outcome of this one."""
     from rdzv.net.run_blocking import run_slow
-    from rdzv.node.agent import messages
+    from rdzv.node import messages
     from rdzv.node.agent.orders import LogLine, Topic
     from rdzv.rescue.node import chain
 
@@ -339,7 +340,7 @@ async def _has_finished(options: Options, console: Console) -> bool:
 async def _write_outcome(path: str, code: int, console: Console) -> None:
     """Write the exit code to a file. The nodes of a job may share it, and all write the same."""
     from rdzv.net.run_blocking import run_blocking
-    from rdzv.node.agent import messages
+    from rdzv.node import messages
     from rdzv.node.agent.orders import LogLine, Topic
 
     def write() -> None:

@@ -111,7 +111,7 @@ class ScriptedNode:
         self._revision += 1
         watermark = pb.JobWatermark(job_uid="j", round=self._round, round_uid=self.round_uid)
         message.MergeFrom(pb.DesiredState(term="t", revision=self._revision, lease_ms=5000, watermark=watermark))
-        message.work.trainings.extend(self.agent.trainings)
+        message.work.trainings.extend(self.agent.remembered.trainings)
         self._session._serve(desired_state(message, time.monotonic()))
 
     def news(self, word: str, number: int = 0, text: str = "", ranks: Iterable[int] = range(WORKERS)) -> None:
@@ -121,7 +121,7 @@ class ScriptedNode:
 
     def offer(self) -> None:
         self.apply(facts.StoreOpened(offer_id=self.agent.offer.offer_id, port=1))
-        self.apply(facts.CommandChecked(number=self.agent.gate.number, failure=""))
+        self.apply(facts.CommandChecked(number=self.agent.failures.gate.number, failure=""))
 
     def join(self) -> None:
         description = frozenset((f"package{number}", "2.10.0") for number in range(12))

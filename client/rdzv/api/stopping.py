@@ -216,7 +216,7 @@ def hand_over() -> None:
     Rule "Own handler": After `--rescue` has saved the step of an agreed stop, a script that handles SIGTERM gets it,
     and has `--shutdown-timeout` to end. Its exit code does not count.
     Why: Under torchrun each stop is a SIGTERM, and a later job may find only what that handler has saved.
-    Checked in tests/node/unit/agent/test_sigterm.py.
+    Checked in tests/node/unit/agent/rescue/test_sigterm.py.
     """
     if not (sigterm.has_handler() and (page := mine.page()) is not None):
         leave()

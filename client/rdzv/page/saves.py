@@ -27,7 +27,8 @@ RESERVED = 0.25  # of the pipe
 
 
 def send(page: Page, kind: str, *, must_arrive: bool = False, **fields: object) -> bool:
-    """Send one piece of news, and return whether it was sent. rdzv.node.agent.save_watch has the kinds and fields."""
+    """Send one piece of news, and return whether it was sent. rdzv.node.agent.work.save_watch has the kinds and
+    fields."""
     line = json.dumps({"kind": kind, "mark": mark_of(page.words), **fields}).encode() + b"\n"
     if len(line) > LINE_BYTES:
         return False

@@ -18,7 +18,8 @@ from functools import partial
 from rdzv.net import credentials
 from rdzv.net.address import store_address
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node import messages
+from rdzv.node.agent import facts, model, orders
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.connection.convert import identity

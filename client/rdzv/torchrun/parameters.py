@@ -12,7 +12,7 @@ from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
 from rdzv.net.arbiters import parse_place
 from rdzv.net.interfaces import host_address
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.cli.arguments import Given, UsageError
 from rdzv.node.cli.command import Entry
 from rdzv.node.cli.node_options import SHUTDOWN_TIMEOUT_S, NodeOptions, complete, with_node_name

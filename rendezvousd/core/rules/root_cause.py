@@ -113,7 +113,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
     Before that, `precedence.choose_root_cause` has let further evidence correct this order.
 
     While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
-    the first one to fail may exit last (rdzv.node.agent.first_failure).
+    the first one to fail may exit last (rdzv.node.agent.failures.first_failure).
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.broken_at is None or round_.final:

@@ -1,6 +1,6 @@
 """Remember where the rescues of a job are (Trainings).
 
-rdzv.node.agent.trainings has the node's part.
+rdzv.node.agent.persistence.trainings has the node's part.
 """
 
 from __future__ import annotations

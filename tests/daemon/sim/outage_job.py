@@ -10,8 +10,9 @@ Each round is checked against these invariants:
 from dataclasses import dataclass, field
 
 from rdzv.api.secondary import looks_like_victim
-from rdzv.node.agent import events, facts, orders
+from rdzv.node.agent import facts, orders
 from rdzv.node.agent import step as agents
+from rdzv.node.agent.console import events
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection import convert
 from rendezvousd.common.model import NO_RETRY, Outcome
@@ -178,7 +179,7 @@ class OutageJob:
                 self._tell(node, facts.DaemonAway(text="refused"))
 
     def _end(self):
-        verdict = self.nodes[0].agent.verdict
+        verdict = self.nodes[0].agent.remembered.verdict
         if verdict.has_aside or verdict.resume is Resume.TAKE_BACK:
             self._take_back()
         was_unfit = any(round_.error == UNFIT for round_ in self.rounds)

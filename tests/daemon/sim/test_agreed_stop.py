@@ -12,7 +12,7 @@ import random
 import pytest
 
 from rdzv.api import stopping
-from rdzv.node.agent import agreed_stop as node
+from rdzv.node.agent.membership import agreed_stop as node
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.core.rules import agreed_stop as daemon
 from tests.daemon.sim.agreed_stop.world import Schedule

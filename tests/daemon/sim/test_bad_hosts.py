@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from rdzv.node.agent import bad_host, facts
+from rdzv.node.agent import facts
 from rdzv.node.agent import step as agents
+from rdzv.node.agent.failures import bad_host
 from tests.daemon.sim.outage_job import KILL, SEEDS, OutageJob, any_of, away
 
 CRASH = "RuntimeError: CUDA error: unspecified launch failure"

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv.api import reporting
-from rdzv.node.agent import limits
-from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch
+from rdzv.node.agent.diagnosis import limits
+from rdzv.node.agent.diagnosis.limits import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import COUNTED, NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective

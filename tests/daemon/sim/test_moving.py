@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.node.agent import left_out
+from rdzv.node.agent.membership import left_out
 from rendezvousd.core.rules import hand_over, node_loss
 from tests.daemon.sim.marks import KILLS_PROCESSES
 from tests.sim.world import moving

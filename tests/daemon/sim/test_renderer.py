@@ -7,7 +7,7 @@ import gc
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import verdicts
+from rdzv.node.agent.persistence import copies
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.common.verdicts import Verdict
 from rendezvousd.core.events import CloseRequested
@@ -130,9 +130,9 @@ def test_a_large_job_repeats_its_memo_only_until_a_node_has_it(monkeypatch) -> N
 
 
 def test_a_node_keeps_a_memo_that_a_reply_omits() -> None:
-    agent = replace(AgentSim().running().agent, verdict=Verdict(round=1, memo=b"kept"))
+    agent = AgentSim().running().agent.with_remembered(verdict=Verdict(round=1, memo=b"kept"))
     desired = replace(agent.desired_state, work=replace(agent.desired_state.work, verdict=Verdict(round=1)))
-    assert verdicts.received(agent, desired).verdict.memo == b"kept"
+    assert copies.received(agent, desired)[0].remembered.verdict.memo == b"kept"
 
 
 def test_nothing_is_cached_for_removed_jobs() -> None:

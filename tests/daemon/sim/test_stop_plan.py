@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 import pytest
 from msgspec import structs
 
-from rdzv.node.agent.stop_plan import KILL_S, Choice, Situation, decide
+from rdzv.node.agent.model import KILL_S
+from rdzv.node.agent.rescue.stop_plan import Choice, Situation, decide
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "1000"))
 TICKS = 300  # of a notice

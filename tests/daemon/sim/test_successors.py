@@ -10,8 +10,8 @@ import pytest
 
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
-from rdzv.node.agent.candidacy import Candidate, Role, role
 from rdzv.node.connection import leader_watch
+from rdzv.node.connection.candidacy import Candidate, Role, role
 from rendezvousd.common.hints import HINTS_PER_S, Hint
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.leader.folder_arbiter import FolderArbiter

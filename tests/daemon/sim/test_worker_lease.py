@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from rdzv.node.agent.lease import WorkerLease
+from rdzv.node.agent.membership.lease import WorkerLease
 from rendezvousd.core import lease_math, record_reader
 from rendezvousd.core.rules import sealing, worker_lease
 from rendezvousd.engine.actor import Engine

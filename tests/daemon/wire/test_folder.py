@@ -20,8 +20,8 @@ import pytest
 from rdzv import ctl
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
-from rdzv.node.agent.candidacy import Role
 from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.connection.candidacy import Role
 from rdzv.node.hosting import moving
 from rdzv.node.hosting.host_rule import CannotHost
 from rdzv.node.hosting.meeting import meet

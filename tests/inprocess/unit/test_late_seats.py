@@ -39,7 +39,7 @@ def arrives(sim: AgentSim, rank: int) -> None:
 
 
 def late_seat(sim: AgentSim) -> LateSeat | None:
-    return report(sim.agent).work.late_seat
+    return report(sim.agent).work.member.late_seat
 
 
 def test_workers_that_have_set_up_go_on_in_the_round(sim: AgentSim) -> None:
@@ -51,7 +51,7 @@ def test_workers_that_have_set_up_go_on_in_the_round(sim: AgentSim) -> None:
 
 @pytest.mark.parametrize(("rank", "at_start"), [(0, False), (1, True)])
 def test_only_a_new_worker_can_fail_at_its_start(sim: AgentSim, rank: int, at_start: bool) -> None:
-    sim.agent = replace(sim.agent, reached_step=(1, 50))
+    sim.agent = sim.agent.with_work(reached_step=(1, 50))
     sim.seat(2)
     assert only(sim.receive(WorkersGone(round_uid=UID)), Spawn).survivors == {0}
     sim.ended(rank, 1)

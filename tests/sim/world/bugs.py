@@ -10,9 +10,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rdzv.node.agent import agreed_stop as node_agreed_stop
-from rdzv.node.agent import rescue as node_rescue
-from rdzv.node.agent import rules, state
+from rdzv.node.agent.membership import agreed_stop as node_agreed_stop
+from rdzv.node.agent.membership import lease_end, offers
+from rdzv.node.agent.membership.state import Member
+from rdzv.node.agent.report import report as node_report
+from rdzv.node.agent.rescue import last_step as node_rescue
 from rdzv.node.connection.driver import NodeDriver
 from rdzv.node.connection.session import Session
 from rdzv.node.launcher.launcher import Launcher
@@ -89,7 +91,7 @@ BUGS: dict[str, Bug] = {
     ),
     "a round's number is taken for its identity": _bug(
         0,
-        state.Agent.is_current.fget,  # type: ignore[attr-defined]
+        Member.is_current.fget,  # type: ignore[attr-defined]
         "self.desired_state.active_round_uid == self.worker_group.round_uid",
         "self.desired_state.watermark.round == self.worker_group.assignment.round",
     ),
@@ -142,7 +144,7 @@ BUGS: dict[str, Bug] = {
     "a daemon answers without looking whether it leads": _bug(
         330, Renderer.desired_state, "self.engine.check_lead()", "pass"
     ),
-    "a node offers itself while its workers live": _bug(0, rules._offerable, "not agent.no_processes or ", ""),
+    "a node offers itself while its workers live": _bug(0, offers._offerable, "not node.no_processes or ", ""),
     "a candidate whose lease has ended gives up": _bug(
         300946, Election._take, "if not lease_ended(refusal):", "if True:"
     ),
@@ -164,7 +166,7 @@ BUGS: dict[str, Bug] = {
         1013, Survivors.begin_round, "if worker.env.get(name) != value", "if False"
     ),
     "a worker that waits outlives its lease": _bug(
-        1599, rules.watchdog_ends_at, "not survivors.waiting(agent) or ", "True or "
+        1599, lease_end.watchdog_ends_at, "not has_waiting_workers or ", "True or "
     ),
     # These need workers that call should_stop().
     "workers stop at the first promise": _bug(39, agreed_stop.advance, "call = max(", "call = min("),
@@ -187,8 +189,8 @@ BUGS: dict[str, Bug] = {
     "a drained node waits for a daemon for too long": _bug(
         0,
         node_agreed_stop.given_up_at,
-        "agent.drain_until + SLACK_S",
-        "agent.drain_until + 100 * SLACK_S",
+        "node.drain_until + SLACK_S",
+        "node.drain_until + 100 * SLACK_S",
         faults_of=4707,
     ),
     # These need world/rescuers.py.
@@ -211,7 +213,7 @@ BUGS: dict[str, Bug] = {
         1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
     ),
     "a node offers itself before its check has ended": _bug(
-        1_000_085, state.report, "if agent.is_checking:", "if False:"
+        1_000_085, node_report, "withholds_offer=agent.is_checking", "withholds_offer=False"
     ),
     "the root cause waits for no health check": _bug(
         1_000_405, health.awaits_check, "node.health.is_checking", "False"

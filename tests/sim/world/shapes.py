@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rdzv.node.agent.hardware import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, Reading
 from tests.sim.world.nodes import NodeMachine, current_node
 from tests.sim.world.plan import Fault, Plan, Shape
 from tests.sim.world.round_record import ObservedRound

@@ -1,8 +1,8 @@
 """Keep a round that has not resumed from replacing or deleting the checkpoints of its job.
 
-The launcher adds `watch` only to the rounds that rdzv.node.agent.checkpoints guards. Python's audit events then show
-the script's own opens, renames and removals, and observer.py adds the calls that open their files natively. A worker
-that is about to change a checkpoint waits until its launcher lifts the guard or stops it.
+The launcher adds `watch` only to the rounds that rdzv.node.agent.work.checkpoints guards. Python's audit events then
+show the script's own opens, renames and removals, and observer.py adds the calls that open their files natively. A
+worker that is about to change a checkpoint waits until its launcher lifts the guard or stops it.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from rdzv.node.agent.hardware import Reading
+from rdzv.node.agent.hardware_readings import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.checkpoints import Checkpoints, Unsaved
@@ -170,7 +170,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
-    """Which workers are busy. See rdzv.node.agent.limits."""
+    """Which workers are busy. See rdzv.node.agent.diagnosis.limits."""
 
     round_uid: str
     watch: Watch
@@ -234,7 +234,7 @@ class Measured(Struct, frozen=True):
 
 
 class SavesSeen(Struct, frozen=True, kw_only=True):
-    """What the launcher sees of its workers' saves. See rdzv.node.agent.save_watch."""
+    """What the launcher sees of its workers' saves. See rdzv.node.agent.work.save_watch."""
 
     round_uid: str = ""
     is_saving: bool = False  # a worker is in the middle of a save that moves
@@ -393,7 +393,7 @@ class DrainRequested(Struct, frozen=True, kw_only=True):
 
 
 class StopPlanned(Struct, frozen=True):
-    """The plan of a stop has changed; see rdzv.node.agent.stop_plan."""
+    """The plan of a stop has changed; see rdzv.node.agent.rescue.stop_plan."""
 
     round_uid: str
     holds: bool  # the workers get no more time to reach the agreed stop

@@ -1,20 +1,17 @@
-"""All console lines and exit texts of a launcher. No decisions, no I/O."""
+"""The console lines and exit texts that the agent orders. No decisions, no I/O. rdzv.node.messages has the others."""
 
 from __future__ import annotations
 
 import shlex
 import signal as signals
-from collections.abc import Mapping
 
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import Exit
-from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import COLLECTIVE, IN_DOUBT, NOT_FINITE, PROBED, SPAWN, Outcome
-from rendezvousd.common.releases import OLDEST, VERSION
-from rendezvousd.common.text import headline, listed, one_line, size_text
+from rendezvousd.common.text import headline, listed
 from rendezvousd.common.verdicts import Resume, Verdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
@@ -74,10 +71,6 @@ def set_up_ended(it: WorkerEnded) -> str:
     return f"local rank {it.local_rank} exited with code {it.exit_code}{f': {error}' if error else ''}"
 
 
-def set_up_hangs(local_rank: int, idle_s: float) -> str:
-    return f"local rank {local_rank} has made no progress for {idle_s:.0f} s"
-
-
 def no_late_seats(why: str) -> str:
     return f"--late-seats has no effect: the script {why}; that is before rdzv.rounds(), so all wait for a new worker"
 
@@ -86,16 +79,8 @@ def broke(seat: Assignment, cause: Cause) -> str:
     return f"round {seat.round} is over: {cause.text}"
 
 
-def no_cpu(lost: str, waited_s: float) -> str:
-    return f"{lost}\n  this launcher waited {waited_s:.0f} s for a CPU (busy host, or low CPU limit)"
-
-
 def unknown_round(seat: Assignment) -> str:
     return f"round {seat.round} is over: the daemon does not know it, a new one starts"
-
-
-def left_behind(names: tuple[str, ...], kill_s: float) -> str:
-    return f"waiting for processes that the workers started, SIGKILL in {kill_s:.0f} s: {', '.join(names)}"
 
 
 def fell_back(failure: Failure) -> str:
@@ -112,17 +97,6 @@ def learns_again() -> str:
 
 def warming_up(left_s: float) -> str:
     return f"preloading the script's imports before joining; {left_s:.0f} s at most"
-
-
-def preload(fact: NotPreloaded | SlowImport) -> str:
-    if isinstance(fact, NotPreloaded):
-        return f"not preloaded: {fact.text}"
-    text = f"the workers wait for import {fact.name}, {fact.after_s:.0f} s so far"
-    return text if fact.left_s is None else f"{text}; they start without it in {fact.left_s:.0f} s"
-
-
-def no_zygote(text: str) -> str:
-    return "\n  ".join(["workers start more slowly, as with --start-method=exec:", *text.splitlines()])
 
 
 def leaving(asked: LeaveRequested, kill_s: float) -> str:
@@ -147,7 +121,6 @@ PROCESS_ENDED = "its process has ended"
 STARTING = "its workers were still being started"
 
 
-OF_TORCHRUN = "torchrun cannot let its workers save their state"
 WENT_ON = "its workers went on, because no daemon answered"
 
 
@@ -173,12 +146,6 @@ def unsaved(text: str, rank: int) -> str:
     return f"{text}; rank {rank} failed before it had saved its state"
 
 
-def unasked(rank: int, *, has_rescue: bool = False) -> str:
-    if has_rescue:
-        return f"rank {rank} has finished no step that --rescue can save"
-    return f"rank {rank} has not called rdzv.should_stop()"
-
-
 def left(asked: LeaveRequested | DrainRequested) -> str:
     return f"left the job: {asked.reason}"
 
@@ -192,40 +159,8 @@ def run_id(run_id: str, why: str = "") -> str:
     return f"run id {run_id}{why}"
 
 
-def hosting(endpoint: str, *, is_ours: bool) -> str:
-    why = ", which is this host" if is_ours else ""
-    return f"no daemon answers at {endpoint}{why}:\n  hosting the rendezvous here (--host-daemon=never forbids it)"
-
-
-def unprotected_host(page: str) -> str:
-    return (
-        "any process that reaches this port can join the job:\n"
-        f"  set RENDEZVOUSD_TOKEN in the launch script; see {page}"
-    )
-
-
 def hosted_by(node_name: str) -> str:
     return f"the rendezvous is hosted by {node_name}"
-
-
-def default_endpoint(endpoint: str) -> str:
-    return f"the nodes meet at {endpoint}; for several hosts, give each node --rdzv-endpoint=FIRST_HOST"
-
-
-def nested(run_id: str) -> str:
-    return f"nested in a worker of job {run_id}; this is a separate job, without that job's endpoint and token"
-
-
-def no_master_port(port: int, error: str) -> str:
-    return f"cannot use --master-port={port}: {error}; the workers meet on a free port"
-
-
-def only_local(endpoint: str) -> str:
-    return f"only this machine can reach {endpoint}; for other hosts, give this node --local-addr=ITS_ADDRESS"
-
-
-def host_leaves(endpoint: str) -> str:
-    return f"the rendezvous leaves with this node; the others look for it at {endpoint}"
 
 
 def away_while_training(error: str, timeout_s: float | None) -> str:
@@ -248,10 +183,6 @@ def away_with_lease(error: str, lease_s: float) -> str:
 def lease_ends(seat: Assignment, lease_s: float, error: str) -> str:
     text = f"round {seat.round} is over on this node: the lease of {lease_s:g} s has ended"
     return f"{text}\n  {error}" if error else text
-
-
-def lease_ended() -> str:
-    return "the lease has ended: all processes of this node were killed (--on-daemon-loss=stop)"
 
 
 def daemon_given_up(endpoints: str, timeout_s: float, error: str) -> str:
@@ -337,18 +268,6 @@ def no_more_forks() -> str:
     )
 
 
-def lacks_output(why: str) -> str:
-    return f"stdout lacks output of the workers: {why}"
-
-
-def succeeded_without_output(why: str) -> str:
-    return f"the workers have succeeded; stdout lacks some of their output: {why}"
-
-
-def waits_for_reader(wait_s: float) -> str:
-    return f"the workers have waited {wait_s:.0f} s for the reader of their output"
-
-
 def store_failed(error: str) -> str:
     return f"cannot open a bootstrap store, trying again: {error}"
 
@@ -365,107 +284,11 @@ def own_store_lost(seat: Assignment) -> str:
     return f"round {seat.round}: this node has lost its bootstrap store"
 
 
-FOREIGN_PROC = (
-    "/proc shows another PID namespace; rdzvrun cannot find processes that workers leave behind; "
-    "mount a new /proc (unshare --mount-proc), or add --isolate=pid"
-)
-
-
-def unreachable_store(where: str, error: str) -> str:
-    """The cause of the round's end, which the daemon sends, has a remedy."""
-    return f"cannot reach the bootstrap store at {where}; {error}"
-
-
-def given_address(problem: str) -> str:
-    return f"--local-addr: {problem}; other nodes get the address from which this host reaches the daemon"
-
-
-def no_health_check(port: int, why: str) -> str:
-    return f"TORCHELASTIC_HEALTH_CHECK_PORT={port}: no health check is served: {why}"
-
-
-def no_train_job_status(error: Exception) -> str:
-    return f"Kubeflow Trainer does not get the progress of this job: {problem(error) or 'no answer in time'}"
-
-
-def wrong_master_port(seat: Assignment, local_rank: int, host: str, port: str) -> str:
-    return (
-        f"rank {seat.first_rank + local_rank} waited for a store at {host} port {port}; "
-        f"the round's store is at port {seat.master_port}; use init_method='env://', and do not change MASTER_PORT; "
-        f"or give --master-port={port}"
-    )
-
-
-def slow_directory(path: str, files: str) -> str:
-    return f"waiting for {path} to respond: the workers' {files} are created there"
-
-
-def no_error_files(error: str) -> str:
-    return f"cannot create error files for the workers: {error}"
-
-
-def timer_expired(pid: int, scope: str, signal: str) -> str:
-    return f"a timer of worker process {pid} has expired ({scope}): {signal}"
-
-
-def no_timers(error: str) -> str:
-    return f"timers of workers do not work: {error}"
-
-
-def no_outcome_file(path: str, error: str) -> str:
-    return f"cannot write the outcome to {path}: {error}"
-
-
-def no_pages(error: str) -> str:
-    return f"rdzv.progress() has no effect: cannot share memory with the workers: {error}"
-
-
-def nothing_to_watch(timeout_s: float, *, reads_output: bool) -> str:
-    """`reads_output`: --progress=output is given."""
-    if reads_output:
-        return f"--hang-timeout has no effect yet; no line has matched --progress for {timeout_s:g} s"
-    return (
-        f"--hang-timeout has no effect yet; no step was seen for {timeout_s:g} s; "
-        "without an optimizer of torch, give --progress=output:REGEX"
-    )
-
-
-def busy(rank: int, idle_s: float, limit_s: float) -> str:
-    return (
-        f"rank {rank} has made no progress for {idle_s:.0f} s; it reads or writes files, and has {limit_s:.0f} s; "
-        "use rdzv.phase() for long checkpoints"
-    )
-
-
 def long_pause(rank: int, idle_s: float, work: str, long_s: float) -> str:
     """`work`: empty if the pause repeats the last hang. `long_s`: the long limit; 0: none."""
     why = work or "it is at the step and the line of the last hang"
     limit = f"it counts as hung after {long_s:.0f} s without a collective" if long_s else "this pause has no limit"
     return f"rank {rank} has made no progress for {idle_s:.0f} s; {why}; {limit}; use rdzv.phase() for long work"
-
-
-def traced(rank: int) -> str:
-    return f"rank {rank} is in a debugger; this does not count as a hang"
-
-
-def problem(error: Exception) -> str:
-    """Return the text of an exception, without its errno."""
-    if not isinstance(error, OSError) or error.strerror is None:
-        return str(error)
-    return error.strerror if error.filename is None else f"{error.strerror}: {error.filename}"
-
-
-def bug(error: BaseException | None) -> str:
-    return f"this launcher has a bug and cannot continue: {error!r}"
-
-
-def ignored(error: BaseException) -> str:
-    return f"ignored an error of a library: {error!r}"
-
-
-def interface(variables: Mapping[str, str]) -> str:
-    names, values = " and ".join(variables), ", ".join(sorted(set(variables.values())))
-    return f"workers get {names}={values}; the name of this host resolves to a loopback address"
 
 
 def pausing(pause_s: float, times: int) -> str:
@@ -535,7 +358,6 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
 
 
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
-NO_CRASH_STACK = "with --no-python, set PYTHONFAULTHANDLER=1 to see the Python stack of a crash"
 NO_ANSWER = "a worker did not answer"
 NO_NEW_STEP = "the workers had made no step since their last save"
 LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
@@ -554,69 +376,3 @@ def about_rescue(verdict: Verdict) -> str:
         Resume.RETRY: "trying the rescue once more",
     }.get(verdict.resume, "the rescue is taken back")
     return f"{does}: {verdict.why}"
-
-
-SLOW_CHAIN = "waiting for the file system, to see whether this training has finished"
-
-
-def finished_before(mark: str) -> str:
-    return (
-        "this training has already succeeded, so the script does not run; changed settings were not read; "
-        f"to train again, leave out --rescue-from=latest; or remove {mark}"
-    )
-
-
-def changed(what: str, since_round: int) -> str:
-    return f"{what} has changed since round {since_round}; the new workers run the new code"
-
-
-def old_daemon(endpoint: str) -> str:
-    return f"the daemon at {endpoint} has a release before {OLDEST}: upgrade the daemon first"
-
-
-def replaced(release: str) -> str:
-    return (
-        "the installation of rendezvousd was replaced; "
-        f"this launcher has release {VERSION}; its workers would have {release}; start the launcher again"
-    )
-
-
-def shards_written(step: int, size: int, took_s: float, path: str, *, is_whole: bool = True) -> str:
-    """`is_whole`: that place now has the shards of all ranks."""
-    verb = "rescued" if is_whole else "written its part of"
-    return f"this node has {verb} step {step}: {size_text(size)} in {took_s:.1f} s, to {one_line(path)}"
-
-
-def how_to_continue(place: str, *, is_job_over: bool, is_local: bool = False) -> str:
-    """`is_local`: each host has only its own shards at this path."""
-    when = "to go on from there" if is_job_over else "if the whole job ends"
-    where = " on the same hosts" if is_local else ""
-    return f"{when}, run the command again{where} with --rescue-from={shlex.quote(place)}"
-
-
-def slots_in_the_way(size: int) -> str:
-    return f"freeing {size_text(size)} in the slots of --rescue: the workers need that memory at their start"
-
-
-def killed_beside_slots(size: int, *, has_trained: bool) -> str:
-    how = "for lack of memory" if has_trained else "at its start"
-    then = ", and the job makes no more snapshots" * has_trained
-    return f"a worker was killed {how}; the slots of --rescue held {size_text(size)}; they are freed{then}"
-
-
-def shards_not_written(why: str) -> str:
-    return f"cannot write this node's shards to the shared folder: {why}"
-
-
-def drop_not_recorded(why: str) -> str:
-    return f"cannot record that the snapshots are dropped: {why}; another node may bring one back"
-
-
-def torn_save(path: str) -> str:
-    return f"removed {path}; a worker ended inside torch.save and left it incomplete"
-
-
-def only_warns_of_hang(rank: int, idle_s: float) -> str:
-    return (
-        f"rank {rank} has made no progress for {idle_s:.0f} s; with no restart left, only --hang-timeout would stop it"
-    )

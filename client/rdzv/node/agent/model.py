@@ -51,6 +51,7 @@ CHOSEN = ("GROWTH", "OPERATOR")  # a healthy round was broken to change its size
 
 # An offer id ends with this if no store is served at its port, which is then only free. Daemons pass ids on unchanged.
 UNSERVED = "-unserved"
+KILL_S = 30.0  # Slurm and Kubernetes send SIGKILL this long after SIGTERM
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
@@ -111,7 +112,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     pid: int = 0  # on its node; 0: unknown
     ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
     preceding: str = ""  # the lines of its stderr before the traceback
-    at_start: bool = False  # see rdzv.node.agent.starts
+    at_start: bool = False  # see rdzv.node.agent.failures.starts
 
 
 class Cause(Struct, frozen=True, kw_only=True):
@@ -180,7 +181,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     ended_round: int = 0  # as in Work
     late_round: int = 0  # the same
     compares_scripts: bool = False  # members must read theirs again
-    link: Paths | None = None  # see rdzv.node.agent.signs
+    link: Paths | None = None  # see rdzv.node.agent.membership.signs
     alerts: tuple[Alert, ...] = ()  # to print
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
@@ -190,7 +191,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     awaits_save: str = ""  # to print
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
-    store_kept_s: float = 0.0  # see rdzv.node.agent.kept_store; it may be infinite
+    store_kept_s: float = 0.0  # see rdzv.node.agent.membership.kept_store; it may be infinite
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -213,7 +214,7 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     write_trouble: str = ""  # why the daemon cannot store a change of the job
     run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher
-    successors: tuple[str, ...] = ()  # if the daemon moves: see candidacy.py
+    successors: tuple[str, ...] = ()  # if the daemon moves: see connection/candidacy.py
     hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
     agreed_stop: AgreedStop | None = None
     checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`
@@ -247,42 +248,69 @@ class Watch(enum.Enum):
     LEAVE = "they must leave their round"
 
 
-class Work(Struct, frozen=True, kw_only=True):
-    """What the workers would lose if they were stopped now, and what they have lost. As in the protocol."""
+class MemberInfo(Struct, frozen=True, kw_only=True):
+    """What a node runs and can do. The daemon forms rounds by it, and chooses the node that reports the job's
+    events."""
 
-    answers: bool = False
+    program: Program | None = None
+    has_link: bool = False  # it can ask the round's first node while no daemon answers
+    service: ServiceState | None = None
+    late_seat: LateSeat | None = None
+    started_nodes: int = 0
+    duties: int = 0
+
+
+class AtStake(Struct, frozen=True, kw_only=True):
+    """What a node's workers would lose if they were stopped now, and which steps they have reached or lost."""
+
+    answers: bool = False  # the daemon has asked, and `busy` and `saves` are the reply
     busy: str = ""
-    saves: bool = False
+    saves: bool = False  # an agreed stop would keep their work
+    unsaved: Unsaved | None = None
     holds_state: bool = False
     reached: tuple[int, int] | None = None  # round and step
     went_back: tuple[int, int] | None = None  # from which step, and to which
-    world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
+
+
+class Rescuing(Struct, frozen=True, kw_only=True):
+    """What a node reports under `--rescue`: the step that it holds or has saved, and which job it continues."""
+
     rescue: Rescue = Rescue()
-    has_shards: bool = False
-    trainings: tuple[str, ...] = ()
-    lineage: str = ""
-    rescue_from: str = ""
-    continues: bool = False
     rescued: Rescued = Rescued()
     not_resumed: str = ""
-    ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
+    has_shards: bool = False
+    world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
+    ended_round: int = 0  # the last one whose last step was the end of a training
+    lineage: str = ""
+    continues: bool = False
+    rescue_from: str = ""
+    snapshot_nodes: int = 0
+
+
+class Returned(Struct, frozen=True, kw_only=True):
+    """The job's state that a node returns to a daemon without memory. A field is empty if the daemon already has it."""
+
+    memo: bytes = b""
+    decisions: Decisions = Decisions()
+    pauses: Pauses = NO_PAUSES
+    checkpoints: Checkpoints = NO_CHECKPOINTS
+    trainings: tuple[str, ...] = ()
+    late_round: int = 0  # always sent
+
+
+class Work(Struct, frozen=True, kw_only=True):
+    """All that a node reports beside the protocol of rounds. The message `Work` has the same fields, without groups."""
+
+    member: MemberInfo = MemberInfo()
+    at_stake: AtStake = AtStake()
+    rescuing: Rescuing = Rescuing()
+    returned: Returned = Returned()
+    # For diagnosis.
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
-    late_seat: LateSeat | None = None
-    service: ServiceState | None = None
+    # For the policy for failures.
     recap: Recap | None = None
-    pauses: Pauses = NO_PAUSES
-    program: Program | None = None
-    late_round: int = 0
-    has_link: bool = False
-    checkpoints: Checkpoints = NO_CHECKPOINTS
-    unsaved: Unsaved | None = None
-    memo: bytes = b""
     begun_round: int = 0
-    duties: int = 0
-    started_nodes: int = 0
-    snapshot_nodes: int = 0
-    decisions: Decisions = Decisions()
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -404,3 +432,8 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     work: Work | None = None  # None: this node cannot look at its workers
     description: Description = frozenset()  # empty: unknown
     paths: Paths | None = None  # None: it answers no checks
+
+
+def later(one: int | None, other: int | None) -> int | None:
+    """Return the greater of two steps, of which each may be unknown. None: both are."""
+    return max((step for step in (one, other) if step is not None), default=None)

@@ -56,8 +56,9 @@ class Stop(Struct, frozen=True, kw_only=True):
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
     after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
     `survivors`: the local ranks that are left alone. `given_up`: those that are killed without a grace, because they
-    have not left their round in time, or have waited for a rescue. `after_s`: see rdzv.node.agent.agreed_stop.ECHO_S.
-    `save_s`: the signal waits this long at most for a worker that saves, and no grace lasts beyond that.
+    have not left their round in time, or have waited for a rescue. `after_s`: see
+    rdzv.node.agent.membership.agreed_stop.ECHO_S. `save_s`: the signal waits this long at most for a worker that saves,
+    and no grace lasts beyond that.
     """
 
     round_uid: str

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import vitals
+from rdzv.node.agent.diagnosis import vitals
 from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
@@ -105,10 +105,10 @@ def _may_change_cause(agent: Agent, before: WorkerGroup, after: WorkerGroup) -> 
 
 def _is_work_urgent(agent: Agent, before: Work, after: Work) -> bool:
     return (
-        _is_rescue_urgent(agent, before.rescue, after.rescue)
+        _is_rescue_urgent(agent, before.rescuing.rescue, after.rescuing.rescue)
         or _are_sums_urgent(agent, before.vitals.sums, after.vitals.sums)
-        or _are_checkpoints_urgent(agent, before.checkpoints, after.checkpoints)
-        or not set(after.trainings) <= set(before.trainings)
+        or _are_checkpoints_urgent(agent, before.returned.checkpoints, after.returned.checkpoints)
+        or not set(after.returned.trainings) <= set(before.returned.trainings)
         or _rest_of_work(before) != _rest_of_work(after)
     )
 
@@ -141,20 +141,18 @@ def _are_checkpoints_urgent(agent: Agent, before: Checkpoints, after: Checkpoint
 
 
 def _rest_of_work(work: Work) -> Work:
-    """Return the work without what the daemon reads only after the end of the workers, or shows to people."""
-    waits_for_holders = work.rescue.state in (RescueState.ARMED, RescueState.WRITES) and not work.answers
+    """Return `work` with only the fields whose change is always urgent. The daemon reads the others only after the end
+    of the workers, or shows them to people, or `_is_work_urgent` has a separate check for them."""
+    stake, rescuing = work.at_stake, work.rescuing
+    waits_for_holders = rescuing.rescue.state in (RescueState.ARMED, RescueState.WRITES) and not stake.answers
+    busy = "" if waits_for_holders else stake.busy
     return replace(
         work,
-        busy="" if waits_for_holders else work.busy,
-        saves=work.saves and work.answers,
-        reached=None,
-        world_sizes=None,
-        rescue=Rescue(),
-        has_shards=False,
-        trainings=(),
-        rescued=Rescued(),
-        ended_round=0,
+        at_stake=replace(stake, busy=busy, saves=stake.saves and stake.answers, reached=None),
+        rescuing=replace(
+            rescuing, rescue=Rescue(), rescued=Rescued(), has_shards=False, world_sizes=None, ended_round=0
+        ),
+        returned=replace(work.returned, trainings=(), checkpoints=NO_CHECKPOINTS),
         vitals=replace(work.vitals, sums=()),
         recap=None,
-        checkpoints=NO_CHECKPOINTS,
     )

@@ -15,7 +15,7 @@ from rdzv.net.arbiters import Arbiter, Etcd, Folder, Place
 from rdzv.net.credentials import certificate_warnings
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
-from rdzv.node.agent.limits import Limits
+from rdzv.node.agent.diagnosis.limits import Limits
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf

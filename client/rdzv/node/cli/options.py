@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Literal
 
-from rdzv.node.agent import hardware
-from rdzv.node.agent.limits import Limits
+from rdzv.node.agent.diagnosis.limits import Limits
+from rdzv.node.agent.failures import hardware
 from rdzv.node.cli import services
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.node.cli.chaos import Chaos

@@ -288,12 +288,13 @@ def _paths(it: pb.Paths) -> Paths:
 
 
 def _work_pb(work: Work) -> pb.Work:
-    reached, back, sizes, rescue = work.reached, work.went_back, work.world_sizes, work.rescue
+    member, stake, rescuing, returned = work.member, work.at_stake, work.rescuing, work.returned
+    reached, back, sizes, rescue = stake.reached, stake.went_back, rescuing.world_sizes, rescuing.rescue
     return pb.Work(
-        answers=work.answers,
-        busy=work.busy,
-        saves=work.saves,
-        holds_state=work.holds_state,
+        answers=stake.answers,
+        busy=stake.busy,
+        saves=stake.saves,
+        holds_state=stake.holds_state,
         world_sizes=None
         if sizes is None
         else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1], refused=sizes[2]),
@@ -304,31 +305,31 @@ def _work_pb(work: Work) -> pb.Work:
         )
         if rescue.state
         else None,
-        has_shards=work.has_shards,
-        service=None if work.service is None else pb.ServiceState(**msgspec.structs.asdict(work.service)),
-        late_seat=None if work.late_seat is None else pb.LateSeat(**msgspec.structs.asdict(work.late_seat)),
-        trainings=work.trainings,
-        lineage=work.lineage,
-        rescue_from=work.rescue_from,
-        continues=work.continues,
-        rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
-        not_resumed=work.not_resumed,
+        has_shards=rescuing.has_shards,
+        service=None if member.service is None else pb.ServiceState(**msgspec.structs.asdict(member.service)),
+        late_seat=None if member.late_seat is None else pb.LateSeat(**msgspec.structs.asdict(member.late_seat)),
+        trainings=returned.trainings,
+        lineage=rescuing.lineage,
+        rescue_from=rescuing.rescue_from,
+        continues=rescuing.continues,
+        rescued=None if rescuing.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(rescuing.rescued)),
+        not_resumed=rescuing.not_resumed,
         recap=None if work.recap is None else _recap_pb(work.recap),
-        memo=work.memo,
-        pauses=None if work.pauses == NO_PAUSES else pauses_pb(work.pauses),
-        checkpoints=None if work.checkpoints == NO_CHECKPOINTS else checkpoints_pb(work.checkpoints),
-        unsaved=unsaved_pb(work.unsaved),
+        memo=returned.memo,
+        pauses=None if returned.pauses == NO_PAUSES else pauses_pb(returned.pauses),
+        checkpoints=None if returned.checkpoints == NO_CHECKPOINTS else checkpoints_pb(returned.checkpoints),
+        unsaved=unsaved_pb(stake.unsaved),
         begun_round=work.begun_round,
-        duties=work.duties,
-        snapshot_nodes=work.snapshot_nodes,
-        started_nodes=work.started_nodes,
-        decisions=decisions_pb(work.decisions) if work.decisions.number else None,
+        duties=member.duties,
+        snapshot_nodes=rescuing.snapshot_nodes,
+        started_nodes=member.started_nodes,
+        decisions=decisions_pb(returned.decisions) if returned.decisions.number else None,
         alerts=alerts_pb(work.alerts),
         vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
-        ended_round=work.ended_round,
-        program=None if work.program is None else pb.Program(**msgspec.structs.asdict(work.program)),
-        late_round=work.late_round,
-        has_link=work.has_link,
+        ended_round=rescuing.ended_round,
+        program=None if member.program is None else pb.Program(**msgspec.structs.asdict(member.program)),
+        late_round=returned.late_round,
+        has_link=member.has_link,
     )
 
 

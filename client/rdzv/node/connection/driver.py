@@ -22,8 +22,10 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.exchange import exchange
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, orders, trace
+from rdzv.node import messages
+from rdzv.node.agent import facts, orders
 from rdzv.node.agent import step as agents
+from rdzv.node.agent.console import trace
 from rdzv.node.agent.model import NodeReport
 from rdzv.node.processes.ports import StoreError
 from rendezvousd.common import aio

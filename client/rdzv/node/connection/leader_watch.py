@@ -14,9 +14,9 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
-from rdzv.node.agent.candidacy import Sight
+from rdzv.node import messages
 from rdzv.node.agent.model import DesiredState
+from rdzv.node.connection.candidacy import Sight
 from rendezvousd.common import aio
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, job_tag
 

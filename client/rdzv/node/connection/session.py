@@ -29,8 +29,9 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.guessed import why_no_token
 from rdzv.net.pinning import WrongDaemon
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
-from rdzv.node.agent.lease import SentHeartbeats
+from rdzv.node import messages
+from rdzv.node.agent import messages as agent_messages
+from rdzv.node.agent.membership.lease import SentHeartbeats
 from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Startup
 from rdzv.node.agent.urgency import victim_wait_s
 from rdzv.node.connection import convert
@@ -488,7 +489,7 @@ class Session:
 
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):
-            self._on_refused(messages.refused(problem))
+            self._on_refused(agent_messages.refused(problem))
 
     async def _notify_progress(self) -> None:
         async with self._progress:
@@ -593,4 +594,4 @@ def _end(error: Any, endpoint: Endpoint, *, served: bool) -> _Left | _Refused:
         return _Unreached(unreached)
     # The daemon's tokens and limits may be changed while a job runs. That must not end workers that train.
     is_final = error.code() in FINAL or error.code() in NOT_ALLOWED
-    return _Refused(messages.refused(text)) if is_final and not served else _Left(text)
+    return _Refused(agent_messages.refused(text)) if is_final and not served else _Left(text)

@@ -11,7 +11,7 @@ from typing import Any
 
 from rdzv.net import credentials
 from rdzv.net.endpoints import is_loopback
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.cli.command import Command
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host, may_have_moved
 from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start

@@ -1,4 +1,4 @@
-"""Host the daemon of a job whose daemon moves: whenever it is this node's turn (agent/candidacy.py)."""
+"""Host the daemon of a job whose daemon moves: whenever it is this node's turn (connection/candidacy.py)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from rdzv.net.arbiters import Arbiter, Folder
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking, run_slow
-from rdzv.node.agent import messages
-from rdzv.node.agent.candidacy import Candidate, Role, role
+from rdzv.node import messages
+from rdzv.node.connection.candidacy import Candidate, Role, role
 from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost
 from rdzv.node.hosting.hosting import START_S

@@ -8,7 +8,7 @@ from collections import deque
 from msgspec.structs import replace
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.agent.orders import LogLine
 
 SCHEDSTAT = "/proc/self/schedstat"  # nanoseconds on a CPU, nanoseconds of waiting for one, and a count

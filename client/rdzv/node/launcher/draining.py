@@ -1,4 +1,7 @@
-"""Ask the workers for an agreed stop, and notice when this node is to be drained. See rdzv.node.agent.agreed_stop."""
+"""Ask the workers for an agreed stop, and notice when this node is to be drained.
+
+See rdzv.node.agent.membership.agreed_stop.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from typing import TypeAlias
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node import messages
+from rdzv.node.agent import facts, model, orders
 from rdzv.node.launcher.notices import notice
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page.layout import Word

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.processes.scratch import Scratch
 from rendezvousd.common import aio
 

@@ -28,9 +28,13 @@ from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.job_notes import Note, NoteFile, job_token
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import bad_host, checkpoints, facts, messages, model, orders
+from rdzv.node import messages
+from rdzv.node.agent import facts, model, orders
+from rdzv.node.agent import messages as agent_messages
 from rdzv.node.agent import step as agents
-from rdzv.node.agent.vitals import lost_steps
+from rdzv.node.agent.diagnosis.vitals import lost_steps
+from rdzv.node.agent.failures import bad_host
+from rdzv.node.agent.work import checkpoints
 from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import Options
@@ -624,7 +628,7 @@ class Launcher(NodeDriver):
     async def _worker_ended(self, fact: process_facts.WorkerExited) -> None:
         assert self._workers is not None
         worker_group = self._agent.worker_group
-        if fact.round_uid and fact.round_uid == self._agent.set_up.uid:
+        if fact.round_uid and fact.round_uid == self._agent.inprocess.set_up.uid:
             self._apply(await self._workers.ended(fact))
             return
         if worker_group is None or worker_group.round_uid != fact.round_uid:
@@ -708,11 +712,13 @@ class Launcher(NodeDriver):
         if number in agents.PASSED_ON and signal.Signals(number).name not in self._options.signals_to_handle:
             pids = {local_rank: pid for local_rank, pid in pids.items() if proc_tree.catches(pid, number)}
             if not pids:
-                self._warn(f"{messages.got(number)}, which no worker handles; the job goes on (see --drain-signals)")
+                self._warn(
+                    f"{agent_messages.got(number)}, which no worker handles; the job goes on (see --drain-signals)"
+                )
                 return
         for local_rank in pids:
             self._supervisor.signal(number, local_rank)
-        self._inform(f"{messages.got(number)}: passed on to {len(pids)} workers")
+        self._inform(f"{agent_messages.got(number)}: passed on to {len(pids)} workers")
 
     async def _agree_on_stop(self, order: draining.StopOrder) -> None:
         group = self._agent.worker_group
@@ -791,7 +797,7 @@ class Launcher(NodeDriver):
         async with self._processing:
             try:
                 commands = await self._commands(workers, order)
-                if commands is None or self._agent.set_up.is_stopping or self._exit.done():
+                if commands is None or self._agent.inprocess.set_up.is_stopping or self._exit.done():
                     return
                 await self._supervisor.spawn(uid, commands, order.survivors)
             except (process_facts.SpawnFailed, OSError, ValueError) as error:
@@ -813,7 +819,7 @@ class Launcher(NodeDriver):
                 endpoint=format_place(self._options.arbiter or self._endpoints),
                 job_uid=self._agent.watermark.job_uid,
                 address=self._session.address,
-                may_fork=not self._agent.late_round,
+                may_fork=not self._agent.remembered.late_round,
             )
         except MixedReleasesError as error:
             self._apply(facts.LeaveRequested(signal=0, reason=str(error)))
@@ -835,7 +841,7 @@ class Launcher(NodeDriver):
                 await asyncio.sleep(order.after_s)
             if self._options.service:
                 await self._service.end_round(order.round_uid, self._logs.last_lines())
-            if not self._is_urgent and order.round_uid != self._agent.set_up.uid:
+            if not self._is_urgent and order.round_uid != self._agent.inprocess.set_up.uid:
                 await self._evidence.after_timeout(self._agent.desired_state, order.survivors)
             if order.given_up:  # only now, because the evidence must show where these workers are
                 self._workers.survivors.give_up(order.given_up)

@@ -1,4 +1,4 @@
-"""The link between the members of a round, for the time without a daemon. rdzv.node.agent.signs decides."""
+"""The link between the members of a round, for the time without a daemon. rdzv.node.agent.membership.signs decides."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.exchange import ask
-from rdzv.node.agent import facts, signs
+from rdzv.node.agent import facts
+from rdzv.node.agent.membership import signs
 from rdzv.node.agent.orders import AskFirstNode
 from rdzv.node.agent.state import Agent
 from rendezvousd.common import aio

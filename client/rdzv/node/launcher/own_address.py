@@ -8,7 +8,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net.address import given_address_problem
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.cli.options import Options
 from rdzv.node.processes.ports import FreePorts, listen_at
 from rdzv.node.processes.stores import StoreServer

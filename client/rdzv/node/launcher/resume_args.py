@@ -13,7 +13,8 @@ from pathlib import Path
 
 from rdzv.api.checkpoints import latest, layouts
 from rdzv.net.run_blocking import SLOW_S, run_slow
-from rdzv.node.agent import facts, messages
+from rdzv.node import messages
+from rdzv.node.agent import facts
 from rdzv.node.agent.model import Assignment
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
@@ -48,7 +49,7 @@ class ResumeArgs:
 
     async def _choose(self, seat: Assignment) -> str:
         folder = Path(self._options.checkpoint_dir)
-        known = self._agent().checkpoints
+        known = self._agent().remembered.checkpoints
         had_one = bool(known.resume_path) or any(Path(saved.path).is_relative_to(folder) for saved in known.saved)
         warnings: list[str] = []
         search = partial(_search, folder, latest.Search(seat.world_size, warnings.append), had_one=had_one)
@@ -72,7 +73,7 @@ class ResumeArgs:
 
     async def _await_choice(self, seat: Assignment) -> str:
         began_at, is_late = time.monotonic(), False
-        while (known := self._agent().checkpoints).resume_round != seat.round:
+        while (known := self._agent().remembered.checkpoints).resume_round != seat.round:
             waited_s = time.monotonic() - began_at
             if waited_s >= self._agent().config.join_timeout_s:
                 raise ValueError("the first node has chosen no checkpoint; give --resume-args to all nodes")

@@ -1,4 +1,7 @@
-"""Read the script whenever the daemon compares it with that of other nodes. rdzv.node.agent.program decides."""
+"""Read the script whenever the daemon compares it with that of other nodes.
+
+rdzv.node.agent.membership.program decides.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, program
+from rdzv.node.agent import facts
+from rdzv.node.agent.membership import program
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.command import digest_of, working_directory
 from rdzv.node.cli.options import Options

@@ -1,4 +1,4 @@
-"""Check a failed or idle start against its surroundings. agent/symptoms.py has the signs and the lines."""
+"""Check a failed or idle start against its surroundings. agent/diagnosis/symptoms.py has the signs and the lines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from functools import partial
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, model, symptoms
+from rdzv.node.agent import facts, model
+from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.cli.script_source import sources
@@ -94,5 +95,5 @@ class StartChecks:
                 return
             if not self._agent().exited:
                 self._apply(facts.Alerted(CHECKPOINT, text))  # so that the other nodes print it too
-            elif all(alert.kind != CHECKPOINT for alert in self._agent().alerts_printed):
+            elif all(alert.kind != CHECKPOINT for alert in self._agent().diagnosis.alerts_printed):
                 self._warn(text)

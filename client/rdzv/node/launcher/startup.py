@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from rdzv.compat import debug_log
-from rdzv.node.agent import facts, messages
+from rdzv.node import messages
+from rdzv.node.agent import facts
 from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
 from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport, WorkerImports, ZygoteEnded
 from rendezvousd.common.model import Resumed, WaitReason
@@ -67,7 +68,7 @@ class StartupWatch:
 
     def follow(self, agent: Agent, supervisor: Supervisor, workers: Workers | None) -> None:
         """Call this after each step of the agent."""
-        if agent.learned_imports.has_fallen_back != self._has_fallen_back:
+        if agent.preload.learned_imports.has_fallen_back != self._has_fallen_back:
             self._has_fallen_back = not self._has_fallen_back
             supervisor.fall_back(is_on=self._has_fallen_back)
         self._has_compile_cache = bool(agent.config.compile_cache)

@@ -13,7 +13,9 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net.exchange import STEP_S, Responder, exchange
 from rdzv.net.run_blocking import run_blocking
 from rdzv.net.worker_paths import Found, find_paths
-from rdzv.node.agent import facts, messages, paths
+from rdzv.node import messages
+from rdzv.node.agent import facts
+from rdzv.node.agent.diagnosis import paths
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options

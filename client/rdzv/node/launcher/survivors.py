@@ -1,6 +1,6 @@
 """The sockets to workers that may live on in the next round. Messages become facts, and orders become messages.
 
-rdzv.node.agent.survivors has the decisions, and rdzv.api.links.rounds_link the other end.
+rdzv.node.agent.inprocess.survivors has the decisions, and rdzv.api.links.rounds_link the other end.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import Exit
 from rendezvousd.common.model import Progress

@@ -16,7 +16,9 @@ from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import SLOW_S, run_blocking
-from rdzv.node.agent import facts, messages, model, orders, symptoms
+from rdzv.node import messages
+from rdzv.node.agent import facts, model, orders
+from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.compile_cache.host import cache_hooks

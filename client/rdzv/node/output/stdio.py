@@ -26,7 +26,7 @@ from functools import partial
 from string import Template
 from typing import TypeVar
 
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.agent.model import Assignment
 from rdzv.node.cli.options import Options
 from rdzv.node.output.folding import Folding

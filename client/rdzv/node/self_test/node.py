@@ -19,7 +19,7 @@ import rdzv
 from rdzv.bare.warm.preload.memory_file import memory_file
 from rdzv.net import interfaces
 from rdzv.node.agent import orders
-from rdzv.node.agent.limits import Limits
+from rdzv.node.agent.diagnosis.limits import Limits
 from rdzv.node.agent.model import Waiting
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health import infiniband
@@ -106,7 +106,7 @@ class SelfTestNode(Launcher):
         self._console.close()
         is_late = not any(row.step == report.HEALTH or row.result == report.FAILED for row in rows)  # for round 1
         if not end.code and ((self._was_spare and self._agent.worker_group is None) or (rows and is_late)):
-            faults = "; ".join(it.text for it in self._agent.gate.failed)
+            faults = "; ".join(it.text for it in self._agent.failures.gate.failed)
             os.write(1, f"self-test {f'failed: {faults}' if faults else 'skipped: this node was a spare'}\n".encode())
             return structs.replace(end, code=int(bool(faults)))
         problem = _problem(end) if end.code else ""
@@ -136,7 +136,7 @@ class SelfTestNode(Launcher):
         return [report.Row(*json.loads(line)) for line in Path(self._files["rows"]).read_text().splitlines()]
 
     def _write_node(self) -> None:
-        gate = self._agent.gate
+        gate = self._agent.failures.gate
         about = {
             "name": self._options.node_name,
             "max_nodes": self._options.max_nodes,

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.output.console import Console
 from rdzv.node.output.marks import Marked

@@ -20,9 +20,10 @@ from rdzv.api.worker import RESCUE_JOB
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, orders
+from rdzv.node import messages
+from rdzv.node.agent import facts, orders
 from rdzv.node.agent.model import Ended
-from rdzv.node.agent.rescue import is_fault_of_script, sits_out
+from rdzv.node.agent.rescue.resumes import is_fault_of_script, sits_out
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.node import chain, leftovers, stop
 from rdzv.rescue.node.checks import Checks
@@ -236,13 +237,12 @@ class ActiveRescues:
             await self._moving.bucket.show_life()
 
     def follow(self, agent: Agent) -> None:
-        self._trainings.follow(agent.watermark.job_uid, agent.trainings)
+        self._trainings.follow(agent.watermark.job_uid, agent.remembered.trainings)
         group = agent.worker_group
         self._group_rank = self._group_rank if group is None else group.assignment.group_rank
         self._seat = group.assignment if group is not None and agent.is_current else None
-        self._has_aside = agent.verdict.has_aside or (
-            agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
-        )
+        newest = agent.remembered.verdict
+        self._has_aside = newest.has_aside or (newest != self.verdict and newest.resume is Resume.TAKE_BACK)
         self._is_refused = agent.leaving is not None and agent.leaving.refused
         self._is_job_over = isinstance(agent.final_status, Ended) or self._options.max_nodes == 1
         self._moving.follow(agent)

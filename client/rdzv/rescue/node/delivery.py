@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rdzv.compat import debug_log
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.rescue.storage.core import copying
 from rdzv.rescue.storage.core.label import Label, Name
 from rdzv.rescue.storage.mover_calls import Door

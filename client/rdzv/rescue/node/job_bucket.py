@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.rescue.node.mover_process import MoverProcess
 from rdzv.rescue.storage import mover_calls as calls
 from rdzv.rescue.storage import recalling

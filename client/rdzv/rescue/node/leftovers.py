@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.rescue.storage.places import disk
 from rdzv.rescue.storage.places.folder import HIDDEN, Folder
 from rdzv.rescue.worker import job

@@ -14,7 +14,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import NODE_LOST
-from rdzv.node.agent.rescue import sits_out
+from rdzv.node.agent.rescue.resumes import sits_out
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.node.processes.ports import NoPort, Ports
 from rdzv.rescue.node.departure import Departure
@@ -93,8 +93,8 @@ class Moving:
         # The dead host may have had the daemon.
         self.departure.may_lack_host = agent.away is not None or agent.break_kind == NODE_LOST
         last = replace(last, is_leaving=agent.leaving is not None or agent.drain is not None)
-        if not self._training and agent.trainings:
-            last = replace(last, last_training=os.fsencode(agent.trainings[-1]))
+        if not self._training and agent.remembered.trainings:
+            last = replace(last, last_training=os.fsencode(agent.remembered.trainings[-1]))
         if desired is None or desired.active_round_uid in ("", last.round_uid):
             if desired is not None and desired.partners is not None:
                 partners = replace(last.partners or desired.partners, heirs=desired.partners.heirs)

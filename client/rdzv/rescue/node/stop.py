@@ -1,6 +1,6 @@
 """Run the plan of a stop: write snapshots as soon as a deadline or a lack of nodes calls for it.
 
-rdzv.node.agent.stop_plan decides. Nothing here waits for the daemon or for another node.
+rdzv.node.agent.rescue.stop_plan decides. Nothing here waits for the daemon or for another node.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from rdzv.node.agent import facts, stop_plan
-from rdzv.node.agent.model import DEPARTURES
+from rdzv.node.agent import facts
+from rdzv.node.agent.model import DEPARTURES, KILL_S
+from rdzv.node.agent.rescue import stop_plan
 from rdzv.page.layout import Word
 from rdzv.rescue.worker.stores.slots.cover import WRITE_BYTES_A_S
 from rendezvousd.common.model import WorkerGroupPhase
@@ -119,7 +120,7 @@ class PlannedStop:
         pages = self._pages.of_workers.values()
         assumed_s = sum(shard.end for shard in self._at_hand) / WRITE_BYTES_A_S
         return stop_plan.Situation(
-            notice_s=stop_plan.KILL_S if drain is None else min(drain.notice_s, drain.grace_s),
+            notice_s=KILL_S if drain is None else min(drain.notice_s, drain.grace_s),
             waited_s=0.0 if drain is None else now - (self.agent.drain_until - drain.grace_s),
             step_s=max((max(page.step_s or 0.0, page.last_step_s) for page in pages), default=0.0),
             copy_s=self._seconds(Word.COPY_TIME),

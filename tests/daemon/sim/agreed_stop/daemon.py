@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from rdzv.node.agent import state
+from rdzv.node.agent import step as agents
 from rdzv.node.agent.facts import DaemonAway, DesiredStateReceived
 from rdzv.node.connection import convert
 from rendezvousd.common.model import JobUid
@@ -139,7 +139,7 @@ class Link:
         match int(self._world.chance.random() * 4):
             case 0 if node.has_news:
                 node.has_news = False
-                report = state.report(node.agent)
+                report = agents.report(node.agent)
                 self._up.append(convert.node_state(self._identity, report, address=node.name, age_ms=lambda _: 0))
             case 1 if self._up:
                 daemon.receive(self._up.popleft(), self._specs)

@@ -13,8 +13,8 @@ from functools import lru_cache
 
 from greenlet import getcurrent
 
-from rdzv.node.agent.agreed_stop import GATE_S
 from rdzv.node.agent.facts import DrainRequested, TimePassed
+from rdzv.node.agent.membership.agreed_stop import GATE_S
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.step import Config, begin
 from rendezvousd.common.model import WorkerGroupPhase

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv.node.agent.lease import SentHeartbeats, WorkerLease
+from rdzv.node.agent.membership.lease import SentHeartbeats, WorkerLease
 from rendezvousd.common.model import RoundUid
 from tests.daemon.sim.worker_lease.plan import HEARTBEAT_S, LEASE_S, NEVER, ROUND, STOP_GRACE_S, Message, over
 

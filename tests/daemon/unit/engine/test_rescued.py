@@ -86,7 +86,7 @@ def test_a_node_reports_why_it_has_no_rescue_and_not_the_rescue_of_an_earlier_tr
     breaks(sim)
     for rank in (0, 1):
         says(sim, rank, "holds nothing", text=TORN.why_not)
-    assert report(sim.agent).work.rescued == TORN
+    assert report(sim.agent).work.rescuing.rescued == TORN
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_going_back_compares_no_steps_after_the_end_of_a_training(words, is_done
         says(sim, rank, "disarmed")
     breaks(sim)
     sim.receive(WorkersGone(round_uid="r1", reached=8, is_done=is_done))
-    assert report(sim.agent).work.ended_round == (after_step is None)
+    assert report(sim.agent).work.rescuing.ended_round == (after_step is None)
     assert sim.running(2).worker_group.after_step == after_step
 
 

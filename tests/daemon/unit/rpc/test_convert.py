@@ -10,7 +10,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from immutables import Map
 
-from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
+from rdzv.node.agent.model import NodeReport, Rescuing, Returned, Work, WorkerGroup
 from rdzv.node.connection import convert as node
 from rendezvousd.common.model import Collective, Hang, Rescue, RescuePlan, RescueState, RoundUid, WorkerEvidence
 from rendezvousd.common.pauses import LongestPause, Pause, Pauses, StoppedPause
@@ -153,7 +153,7 @@ def test_what_a_worker_does_arrives_complete() -> None:
 def test_pauses_arrive_complete(step: int | None) -> None:
     stopped = StoppedPause(round=1, step=step, places=(2,), was_long=True, restarts=3, max_restarts=4, has_passed=True)
     sent = Pauses(longest=(LongestPause("upload", 400),), stopped=stopped)
-    message = node._work_pb(Work(pauses=sent))
+    message = node._work_pb(Work(returned=Returned(pauses=sent)))
     assert daemon._work(message).pauses == sent
     assert node._job_work(pb.JobWork(pauses=message.pauses)).pauses == sent
 
@@ -162,7 +162,7 @@ def test_pauses_arrive_complete(step: int | None) -> None:
 def test_a_rescue_arrives_complete(state: RescueState) -> None:
     sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8", is_local=True)
     assert pb.Rescue.State.Name(state) == state.name
-    assert daemon._work(node._work_pb(Work(rescue=sent))).rescue == sent
+    assert daemon._work(node._work_pb(Work(rescuing=Rescuing(rescue=sent)))).rescue == sent
 
 
 @pytest.mark.parametrize("state", [-1, 6, 2**31 - 1])

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from rdzv.node.agent.facts import (
-    RescueNews,
-    RescueWord,
-    TimePassed,
-)
+from rdzv.node.agent.facts import RescueNews, RescueWord, TimePassed
 from rdzv.node.agent.model import Cause, JobWork
 from rdzv.node.agent.step import wakes_at
 from rendezvousd.common.model import RescuePlan

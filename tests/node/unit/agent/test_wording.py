@@ -7,7 +7,8 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent import messages
+from rdzv.node import messages
+from rdzv.node.agent import messages as agent_messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
@@ -31,83 +32,91 @@ AWAY = f"{HEAD}: Connection refused"
 
 WARNINGS = "warning: "
 LINES: dict[str, list[str]] = {
-    "waiting": [messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left")],
-    "how_to_end_job": ["this node waits as a spare" + messages.how_to_end_job("myjob", HEAD, "node-a")],
-    "stopping": [messages.stopping(30)],
-    "killed_after_grace": [WARNINGS + messages.killed_after_grace("rank 1234", 300)],
-    "formed": [messages.formed(SEAT), messages.formed(SEAT, "node-abd gets ready while the others train")],
-    "gets_ready": [messages.gets_ready(12)],
-    "set_up_ended": [messages.set_up_ended(ENDED)],
+    "waiting": [agent_messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left")],
+    "how_to_end_job": ["this node waits as a spare" + agent_messages.how_to_end_job("myjob", HEAD, "node-a")],
+    "stopping": [agent_messages.stopping(30)],
+    "killed_after_grace": [WARNINGS + agent_messages.killed_after_grace("rank 1234", 300)],
+    "formed": [agent_messages.formed(SEAT), agent_messages.formed(SEAT, "node-abd gets ready while the others train")],
+    "gets_ready": [agent_messages.gets_ready(12)],
+    "set_up_ended": [agent_messages.set_up_ended(ENDED)],
     "set_up_hangs": [messages.set_up_hangs(7, 600)],
-    "no_late_seats": [WARNINGS + messages.no_late_seats("makes a process group at train.py:12")],
-    "broke": [messages.broke(SEAT, CAUSE)],
-    "no_cpu": [messages.no_cpu(messages.broke(SEAT, CAUSE), 29.4)],
-    "unknown_round": [messages.unknown_round(SEAT)],
+    "no_late_seats": [WARNINGS + agent_messages.no_late_seats("makes a process group at train.py:12")],
+    "broke": [agent_messages.broke(SEAT, CAUSE)],
+    "no_cpu": [messages.no_cpu(agent_messages.broke(SEAT, CAUSE), 29.4)],
+    "unknown_round": [agent_messages.unknown_round(SEAT)],
     "left_behind": [messages.left_behind(("python (pid 123456)", "ray (pid 1234567)"), 28)],
     "preload": [
         WARNINGS + messages.preload(NotPreloaded(text="import accelerate: No module named 'accelerate'")),
         WARNINGS + messages.preload(SlowImport(name="torch", after_s=10, left_s=None)),
         WARNINGS + messages.preload(SlowImport(name="accelerate", after_s=10, left_s=110)),
     ],
-    "fell_back": [WARNINGS + messages.fell_back(FAILURE)],
-    "learns_again": [messages.learns_again()],
-    "barrier_given_up": [messages.barrier_given_up(300)],
-    "warming_up": [messages.warming_up(57)],
+    "fell_back": [WARNINGS + agent_messages.fell_back(FAILURE)],
+    "learns_again": [agent_messages.learns_again()],
+    "barrier_given_up": [agent_messages.barrier_given_up(300)],
+    "warming_up": [agent_messages.warming_up(57)],
     "no_zygote": [WARNINGS + messages.no_zygote("train.py sets TORCH_SHOW_CPP_STACKTRACES")],
-    "draining": [messages.draining(DrainRequested(reason="got SIGTERM", grace_s=300))],
-    "stop_wanted": [messages.stop_wanted("node node-abc is drained: new disk (user root)")],
-    "got": [messages.got(15), messages.STILL_DRAINING],
-    "still_in_round": [messages.still_in_round(10)],
-    "replaces": [messages.replaces([0, 2], 10)],
-    "waits_for_state": [messages.waits_for_state("rank 1234 is in the phase 'evaluation'")],
-    "unsaved": [messages.unsaved(messages.left(STOP), 63)],
+    "draining": [agent_messages.draining(DrainRequested(reason="got SIGTERM", grace_s=300))],
+    "stop_wanted": [agent_messages.stop_wanted("node node-abc is drained: new disk (user root)")],
+    "got": [agent_messages.got(15), agent_messages.STILL_DRAINING],
+    "still_in_round": [agent_messages.still_in_round(10)],
+    "replaces": [agent_messages.replaces([0, 2], 10)],
+    "waits_for_state": [agent_messages.waits_for_state("rank 1234 is in the phase 'evaluation'")],
+    "unsaved": [agent_messages.unsaved(agent_messages.left(STOP), 63)],
     "unasked": [messages.unasked(1234)],
-    "leaving": [messages.leaving(STOP, 30)],
-    "left": [messages.left(STOP)],
-    "no_daemon": [messages.no_daemon(AWAY, 600, hint) for hint in ("", messages.host_leaves(HEAD))],
-    "run_id": [messages.run_id("train", " (the scheduler's job id; no --rdzv-id given)")],
+    "leaving": [agent_messages.leaving(STOP, 30)],
+    "left": [agent_messages.left(STOP)],
+    "no_daemon": [agent_messages.no_daemon(AWAY, 600, hint) for hint in ("", messages.host_leaves(HEAD))],
+    "run_id": [agent_messages.run_id("train", " (the scheduler's job id; no --rdzv-id given)")],
     "no_health_check": [messages.no_health_check(8080, "Address already in use")],
     "no_train_job_status": [
         messages.no_train_job_status(error) for error in (OSError("403 Forbidden"), TimeoutError())
     ],
     "unprotected_host": [messages.unprotected_host("docs/clusters/tokens-and-tls.md")],
     "hosting": [messages.hosting(HEAD, is_ours=is_ours) for is_ours in (True, False)],
-    "hosted_by": [messages.hosted_by("node-abd")],
+    "hosted_by": [agent_messages.hosted_by("node-abd")],
     "default_endpoint": [messages.default_endpoint("127.0.0.1:29500")],
     "nested": [WARNINGS + messages.nested("train")],
     "no_master_port": [WARNINGS + messages.no_master_port(29500, "Address already in use")],
     "only_local": [WARNINGS + messages.only_local("localhost:29400")],
     "host_leaves": [messages.host_leaves(HEAD)],
-    "away_while_held": [WARNINGS + messages.away_while_held(AWAY)],
-    "away_while_training": [WARNINGS + messages.away_while_training(AWAY, limit) for limit in (None, 600)],
-    "cannot_store": [WARNINGS + messages.cannot_store("etcd is out of space")],
-    "away_with_lease": [WARNINGS + messages.away_with_lease(AWAY, 15)],
-    "lease_ends": [WARNINGS + messages.lease_ends(SEAT, 15, AWAY)],
+    "away_while_held": [WARNINGS + agent_messages.away_while_held(AWAY)],
+    "away_while_training": [WARNINGS + agent_messages.away_while_training(AWAY, limit) for limit in (None, 600)],
+    "cannot_store": [WARNINGS + agent_messages.cannot_store("etcd is out of space")],
+    "away_with_lease": [WARNINGS + agent_messages.away_with_lease(AWAY, 15)],
+    "lease_ends": [WARNINGS + agent_messages.lease_ends(SEAT, 15, AWAY)],
     "lease_ended": [WARNINGS + messages.lease_ended()],
-    "daemon_given_up": [messages.left(LeaveRequested(signal=0, reason=messages.daemon_given_up(HEAD, 600, AWAY)))],
-    "spare_given_up": [
-        messages.left(LeaveRequested(signal=0, reason=messages.spare_given_up(600, "round 12 runs: 8 nodes, 64 ranks")))
+    "daemon_given_up": [
+        agent_messages.left(LeaveRequested(signal=0, reason=agent_messages.daemon_given_up(HEAD, 600, AWAY)))
     ],
-    "away_after_success": [WARNINGS + messages.away_after_success(AWAY)],
-    "succeeded_without_daemon": [messages.succeeded_without_daemon(60, it) for it in ("", "etcd is out of space")],
-    "succeeded_alone": [messages.succeeded_alone(60, "")],
-    "outcome_unknown": [messages.outcome_unknown(600, "")],
-    "waits_for_record": [messages.waits_for_record(AWAY, 665)],
-    "success_not_recorded": [messages.success_not_recorded(600, "")],
-    "paused": [WARNINGS + messages.paused(SEAT, 45)],
-    "goes_on_after_pause": [messages.goes_on_after_pause(120)],
-    "paused_for_good": [messages.left(LeaveRequested(signal=0, reason=messages.paused_for_good(600, HEAD)))],
-    "killed_unsaved": [WARNINGS + messages.killed_unsaved(is_replaced=False)],
-    "script_changed": [WARNINGS + messages.script_changed("train.py")],
-    "no_more_forks": [WARNINGS + messages.no_more_forks()],
+    "spare_given_up": [
+        agent_messages.left(
+            LeaveRequested(signal=0, reason=agent_messages.spare_given_up(600, "round 12 runs: 8 nodes, 64 ranks"))
+        )
+    ],
+    "away_after_success": [WARNINGS + agent_messages.away_after_success(AWAY)],
+    "succeeded_without_daemon": [
+        agent_messages.succeeded_without_daemon(60, it) for it in ("", "etcd is out of space")
+    ],
+    "succeeded_alone": [agent_messages.succeeded_alone(60, "")],
+    "outcome_unknown": [agent_messages.outcome_unknown(600, "")],
+    "waits_for_record": [agent_messages.waits_for_record(AWAY, 665)],
+    "success_not_recorded": [agent_messages.success_not_recorded(600, "")],
+    "paused": [WARNINGS + agent_messages.paused(SEAT, 45)],
+    "goes_on_after_pause": [agent_messages.goes_on_after_pause(120)],
+    "paused_for_good": [
+        agent_messages.left(LeaveRequested(signal=0, reason=agent_messages.paused_for_good(600, HEAD)))
+    ],
+    "killed_unsaved": [WARNINGS + agent_messages.killed_unsaved(is_replaced=False)],
+    "script_changed": [WARNINGS + agent_messages.script_changed("train.py")],
+    "no_more_forks": [WARNINGS + agent_messages.no_more_forks()],
     "lacks_output": [WARNINGS + messages.lacks_output("No space left on device")],
     "succeeded_without_output": [messages.succeeded_without_output("No space left on device")],
     "waits_for_reader": [WARNINGS + messages.waits_for_reader(300)],
-    "nothing_stored": [messages.nothing_stored(600, "etcd is out of space", None).text],
-    "store_failed": [WARNINGS + messages.store_failed("its process died")],
-    "store_unusable": [messages.store_unusable("its process died")],
-    "store_given_up": [messages.store_given_up("its process died", 30)],
-    "own_store_lost": [WARNINGS + messages.own_store_lost(SEAT)],
+    "nothing_stored": [agent_messages.nothing_stored(600, "etcd is out of space", None).text],
+    "store_failed": [WARNINGS + agent_messages.store_failed("its process died")],
+    "store_unusable": [agent_messages.store_unusable("its process died")],
+    "store_given_up": [agent_messages.store_given_up("its process died", 30)],
+    "own_store_lost": [WARNINGS + agent_messages.own_store_lost(SEAT)],
     "given_address": [WARNINGS + messages.given_address("10.20.30.40 is not an address of this host")],
     "wrong_master_port": [WARNINGS + messages.wrong_master_port(SEAT, 7, "10.20.30.40", "29500")],
     "slow_directory": [WARNINGS + messages.slow_directory("/scratch/user/logs", "error files")],
@@ -117,35 +126,38 @@ LINES: dict[str, list[str]] = {
     "no_outcome_file": [WARNINGS + messages.no_outcome_file("slurm-4711.outcome", "disk full")],
     "no_pages": [WARNINGS + messages.no_pages("disk full")],
     "interface": [WARNINGS + messages.interface(dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "eth0"))],
-    "pausing": [messages.pausing(16, 10)],
-    "refused": [messages.refused("--nnodes: 2:4 here, 4:4 in the job")],
-    "removed": [messages.removed(Removed(by="admin", reason="its GPU is broken", exit_code=1))],
-    "ended": [messages.ended(Ended(outcome=Outcome.FAILED, exit_code=137, cause=CAUSE))],
-    "failed_without_daemon": [WARNINGS + messages.failed_without_daemon(SEAT, FAILURE)],
-    "no_daemon_found": [messages.no_daemon_found(HEAD, 600, AWAY, None).text],
+    "pausing": [agent_messages.pausing(16, 10)],
+    "refused": [agent_messages.refused("--nnodes: 2:4 here, 4:4 in the job")],
+    "removed": [agent_messages.removed(Removed(by="admin", reason="its GPU is broken", exit_code=1))],
+    "ended": [agent_messages.ended(Ended(outcome=Outcome.FAILED, exit_code=137, cause=CAUSE))],
+    "failed_without_daemon": [WARNINGS + agent_messages.failed_without_daemon(SEAT, FAILURE)],
+    "no_daemon_found": [agent_messages.no_daemon_found(HEAD, 600, AWAY, None).text],
     "unreachable_store": [WARNINGS + messages.unreachable_store("10.20.30.40:40123", "Connection refused")],
     "nothing_to_watch": [
         WARNINGS + messages.nothing_to_watch(600, reads_output=reads_output) for reads_output in (False, True)
     ],
     "busy": [WARNINGS + messages.busy(63, 600, 1800)],
     "not_rescued": [
-        WARNINGS + messages.not_rescued(it) for it in (messages.NO_ANSWER, messages.STALLED, messages.NO_WRITER)
+        WARNINGS + agent_messages.not_rescued(it)
+        for it in (agent_messages.NO_ANSWER, agent_messages.STALLED, agent_messages.NO_WRITER)
     ],
     "drop_not_recorded": [WARNINGS + messages.drop_not_recorded("Read-only file system")],
     "old_daemon": [messages.old_daemon("head.example.org:29400")],
     "replaced": [messages.replaced("0.14.0")],
-    "passed_over": [messages.passed_over(is_confirmed=False)],
+    "passed_over": [agent_messages.passed_over(is_confirmed=False)],
     "how_to_continue": [messages.how_to_continue("/r/1", is_job_over=True)],
     "shards_written": [messages.shards_written(1200, 48 * 10**9, 12.0, "/it.shards")],
     "slots_in_the_way": [messages.slots_in_the_way(144 * 10**9)],
     "killed_beside_slots": [WARNINGS + messages.killed_beside_slots(10**9, has_trained=it) for it in (False, True)],
-    "shards_not_written": [WARNINGS + messages.shards_not_written(messages.STALLED)],
-    "about_rescue": [messages.about_rescue(Verdict(resume=resume, why=SUSPECTED)) for resume in Resume],
+    "shards_not_written": [WARNINGS + messages.shards_not_written(agent_messages.STALLED)],
+    "about_rescue": [agent_messages.about_rescue(Verdict(resume=resume, why=SUSPECTED)) for resume in Resume],
     "finished_before": [messages.finished_before("/run/.rdzv-1.finished")],
     "changed": [WARNINGS + messages.changed("the installation of rendezvousd", 12)],
     "torn_save": [WARNINGS + messages.torn_save("out/last.pt")],
     "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],
-    "long_pause": [WARNINGS + messages.long_pause(63, 120, *case) for case in (("it runs Python code", 1800), ("", 0))],
+    "long_pause": [
+        WARNINGS + agent_messages.long_pause(63, 120, *case) for case in (("it runs Python code", 1800), ("", 0))
+    ],
     "traced": [WARNINGS + messages.traced(63)],
     "bug": [WARNINGS + messages.bug(AttributeError("no attribute 'spawned'"))],
     "ignored": [WARNINGS + messages.ignored(RuntimeError("Event loop is closed"))],
@@ -156,8 +168,9 @@ LINES: dict[str, list[str]] = {
 def test_each_message_has_an_example() -> None:
     functions = {
         name
-        for name, value in vars(messages).items()
-        if name[0] != "_" and getattr(value, "__module__", "") == messages.__name__
+        for module in (messages, agent_messages)
+        for name, value in vars(module).items()
+        if name[0] != "_" and getattr(value, "__module__", "") == module.__name__
     }
     assert functions == set(LINES)
 
@@ -170,9 +183,9 @@ def test_a_message_fits_80_columns_without_a_break_inside_a_fact(text: str) -> N
 def test_neither_a_wait_nor_its_cause_is_printed_twice() -> None:
     status = Waiting(reason=WaitReason.GATHERING)
     explained = "waiting for workers to stop on b; round 1 broke because rank 0 on b exited with code 1"
-    assert messages.waiting(status, explained, About.ROUTINE) == explained
-    assert messages.waiting(status, "1 of 2 nodes joined, 9 s left").startswith("waiting: 1 of 2")
-    assert messages.waiting(status, "") == "waiting (gathering)"
+    assert agent_messages.waiting(status, explained, About.ROUTINE) == explained
+    assert agent_messages.waiting(status, "1 of 2 nodes joined, 9 s left").startswith("waiting: 1 of 2")
+    assert agent_messages.waiting(status, "") == "waiting (gathering)"
 
 
 def test_a_line_from_the_daemon_fits_too() -> None:

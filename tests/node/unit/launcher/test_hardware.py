@@ -5,8 +5,9 @@ import os
 
 import pytest
 
-from rdzv.node.agent import hardware
-from rdzv.node.agent.hardware import Baseline, Reading
+from rdzv.node.agent.failures import hardware
+from rdzv.node.agent.failures.hardware import Baseline
+from rdzv.node.agent.hardware_readings import Reading
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.health import gpus as gpus_module
 from rdzv.node.launcher.health import infiniband

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from rdzv.net import worker_paths
 from rdzv.net.exchange import Responder, ask, exchange
-from rdzv.node.agent import paths
+from rdzv.node.agent.diagnosis import paths
 from rdzv.node.launcher.survey import check
 from rendezvousd.common.paths import DAEMON, GLOO, NCCL, Path, Paths, Result, Trouble
 from tests.support.simloop import simulate

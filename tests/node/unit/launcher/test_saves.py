@@ -137,7 +137,7 @@ def test_a_used_up_quota_is_named(pages, tmp_path):
             with pytest.raises((OSError, RuntimeError)):
                 torch.save({}, file)
             saves.poll()
-            (alert,) = node.agent.alerts
+            (alert,) = node.agent.diagnosis.alerts
             assert f"{tmp_path}/last.pt" in alert.text
             assert "quota" in alert.text
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.net.interfaces import interface_of, interface_variables, leads_to_loopback
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from tests.support import needs
 
 OURS = ("127.0.1.1", "127.0.0.1", "::1", "10.0.0.7", "fd00::7")

@@ -5,7 +5,7 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent import waits
+from rdzv.node.agent.console import waits
 from rdzv.node.agent.facts import DaemonAway, Signalled
 from rdzv.node.agent.model import AgreedStop, Cause, Waiting
 from rdzv.node.agent.orders import LogLine

@@ -13,7 +13,7 @@ from rdzv.net.arbiters import Folder as Meeting
 from rdzv.node.agent import model
 from rdzv.node.agent.facts import DaemonAway, TrainingUsed
 from rdzv.node.agent.orders import Exit
-from rdzv.node.agent.rescue import is_fault_of_script
+from rdzv.node.agent.rescue.resumes import is_fault_of_script
 from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
@@ -48,7 +48,9 @@ def test_the_list_is_bounded_and_has_only_absolute_paths():
 def test_trainings_outlive_their_nodes_and_their_daemon_and_reach_all_nodes():
     sim = JobSim("1:2")
     for node, training in zip(sim.run("a", "b"), (A, B), strict=True):
-        sent = model.Work(trainings=(training,), lineage="x", continues=True)
+        sent = model.Work(
+            returned=model.Returned(trainings=(training,)), rescuing=model.Rescuing(lineage="x", continues=True)
+        )
         node.work = of_daemon._work(of_node._work_pb(sent))
         assert node.work == Work(trainings=(training,), lineage="x", continues=True)
         sim.report(node)
@@ -79,15 +81,15 @@ def test_a_node_reports_what_its_daemon_lacks():
 
     def after(*stored, term="t"):
         sim.desired_state(GATHERING, term=term, work=model.JobWork(trainings=stored))
-        return report(sim.agent).work.trainings
+        return report(sim.agent).work.returned.trainings
 
-    assert report(sim.agent).work.trainings == (A,)
+    assert report(sim.agent).work.returned.trainings == (A,)
     assert after(A) == ()
     sim.receive(TrainingUsed(C))
-    assert (after(A, B), sim.agent.trainings) == ((C,), (A, B, C))
-    assert (after(B, C), sim.agent.trainings) == ((), (B, C)), "the oldest has given way"
+    assert (after(A, B), sim.agent.remembered.trainings) == ((C,), (A, B, C))
+    assert (after(B, C), sim.agent.remembered.trainings) == ((), (B, C)), "the oldest has given way"
     sim.receive(DaemonAway(text="gone"))
-    assert report(sim.agent).work.trainings == after(term="without memory") == (B, C)
+    assert report(sim.agent).work.returned.trainings == after(term="without memory") == (B, C)
 
 
 def test_a_lineage_is_one_command_in_all_attempts_of_one_job():

@@ -5,7 +5,6 @@ import json
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from rdzv.api import worker
 from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
@@ -44,7 +43,7 @@ def launcher(folder, *words, **verdict):
     rescues = ActiveRescues(options(*words), "n", lambda _: None, lambda _: None)
     agent = AgentSim(earlier_trainings=(str(folder.stem),)).running().agent
     rescues.verdict = Verdict(**verdict)
-    rescues.follow(replace(agent, verdict=rescues.verdict))
+    rescues.follow(agent.with_remembered(verdict=rescues.verdict))
     return rescues
 
 

@@ -9,7 +9,7 @@ import torch
 
 import rdzv
 from rdzv.integrations.private_names import PrivateNames
-from rdzv.node.agent import hardware
+from rdzv.node.agent.failures import hardware
 from rdzv.node.cli import devices
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.rescue.worker import launcher_link

@@ -93,7 +93,7 @@ class Carrier:
             now, agent = self._loop.time(), present_agent()
             if agent.no_processes:
                 pauses, publish_at = doubling(2 * LOOK_S, PUBLISH_MAX_S), 0.0
-                if now >= take_at and not agent.taken_files.is_off and not agent.leaving_for_good:
+                if now >= take_at and not agent.preload.taken_files.is_off and not agent.leaving_for_good:
                     take_at = now + TAKE_S
                     _ = self._start_taking()
             if now >= publish_at and self._start_publishing():
@@ -105,13 +105,13 @@ class Carrier:
         pages = of_round.of_workers.values()
         if pages and all(page.has_finished_step for page in pages):
             self._stepped_at = time.time() - max(page.idle_s for page in pages)
-            if self._archives is not None and agent.taken_files.are_unproven:
+            if self._archives is not None and agent.preload.taken_files.are_unproven:
                 self._archives.unproven = []
                 self._apply(facts.FilesTaken(are_unproven=False))
 
     async def before_round(self, agent: Agent) -> None:
         """Take what is new, for WAIT_S at most. After that, no round waits for the same call again."""
-        if agent.taken_files.is_off:
+        if agent.preload.taken_files.is_off:
             self._is_late = True
             if self._archives is not None:
                 with suppress(OSError):

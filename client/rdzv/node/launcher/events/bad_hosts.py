@@ -8,7 +8,8 @@ from collections.abc import Callable
 from functools import partial
 
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import bad_host, messages
+from rdzv.node import messages
+from rdzv.node.agent.failures import bad_host
 from rdzv.node.agent.state import Agent
 from rdzv.node.launcher.events import hosts_file
 from rendezvousd.common.text import first_few, one_line

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import events
+from rdzv.node.agent.console import events
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options

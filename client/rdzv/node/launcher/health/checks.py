@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, orders
-from rdzv.node.agent.gate import MEMORY_WAIT_S
-from rdzv.node.agent.hardware import Reading
+from rdzv.node.agent.failures.gate import MEMORY_WAIT_S
+from rdzv.node.agent.hardware_readings import Reading
 from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health.gpus import QUERY_S, START_S, Gpus

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.node.agent.hardware import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, Reading
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio

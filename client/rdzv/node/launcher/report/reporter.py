@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import messages
+from rdzv.node import messages
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options

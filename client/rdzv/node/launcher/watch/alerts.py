@@ -7,11 +7,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, lost_steps
-from rdzv.node.agent.alert_watch import POLL_S, AlertWatch
-from rdzv.node.agent.lost_steps import OptimizerCount
+from rdzv.node.agent import facts
+from rdzv.node.agent.diagnosis.alert_watch import POLL_S, AlertWatch
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.state import Agent
+from rdzv.node.agent.work import lost_steps
+from rdzv.node.agent.work.lost_steps import OptimizerCount
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import service_state
 from rdzv.node.launcher.watch.pages import Pages
@@ -48,7 +49,9 @@ class TrainingAlerts:
         if group.round_uid != self._round_uid:
             self._begin_round(group, now)
         sample = self._sampler.sample(group.ended, is_left=agent.has_finished_peer, is_stalled=watch.stall is not None)
-        last_alert = next((alert for alert in reversed(agent.alerts_printed) if alert.kind in (STALL, WAIT)), None)
+        last_alert = next(
+            (alert for alert in reversed(agent.diagnosis.alerts_printed) if alert.kind in (STALL, WAIT)), None
+        )
         watch.update(sample, now, alert=last_alert)
         if watch.take_look():
             self._sampler.look()
@@ -93,8 +96,10 @@ class TrainingAlerts:
         if self._options.rescue or group.after_step is not None:
             return ""
         number = group.assignment.round
-        self._newest = next((saved for saved in agent.checkpoints.saved if saved.round < number), self._newest)
-        if agent.checkpoints.opened_round == number:
+        self._newest = next(
+            (saved for saved in agent.remembered.checkpoints.saved if saved.round < number), self._newest
+        )
+        if agent.remembered.checkpoints.opened_round == number:
             return ""
         saved_step = None if self._newest is None else self._newest.step
         return lost_steps.alert(number, self._counts_before, self._pages.optimizer_counts(), saved_step)
@@ -116,7 +121,7 @@ class ServiceAlerts:
         self._describing: asyncio.Task[None] | None = None
 
     def poll(self, agent: Agent, group: WorkerGroup, _now: float) -> None:
-        kinds = {alert.kind for alert in agent.alerts_printed if alert.round == group.assignment.round}
+        kinds = {alert.kind for alert in agent.diagnosis.alerts_printed if alert.round == group.assignment.round}
         if self._round_uid != group.round_uid and kinds & {NO_FIRST_STEP, STALL, WAIT}:
             self._round_uid = group.round_uid
             name = f"service {group.assignment.service} on {agent.config.node_name}"

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from rdzv.api.secondary import looks_like_victim
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages
-from rdzv.node.agent.limits import Idle
+from rdzv.node import messages
+from rdzv.node.agent import facts
+from rdzv.node.agent.diagnosis.limits import Idle
 from rdzv.node.agent.model import DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence
 from rdzv.node.launcher.watch import timeouts

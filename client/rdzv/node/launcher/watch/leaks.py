@@ -1,4 +1,7 @@
-"""Sample the node's free memory, and the sizes of its processes once that shrinks. rdzv.node.agent.leaks decides."""
+"""Sample the node's free memory, and the sizes of its processes once that shrinks.
+
+rdzv.node.agent.diagnosis.leaks decides.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,8 @@ from functools import partial
 
 from rdzv.bare import proc_tree
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, leaks
+from rdzv.node.agent import facts
+from rdzv.node.agent.diagnosis import leaks
 from rdzv.node.agent.state import Agent
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.common import memory
@@ -24,7 +28,7 @@ async def watch_leaks(
     """Return when the job has had its alert."""
     samples = deque[int](maxlen=leaks.SAMPLES_KEPT)
     sampled = "", False  # the round, and whether it had steps
-    while not any(alert.kind == MEMORY_GROWTH for alert in agent().alerts_printed):
+    while not any(alert.kind == MEMORY_GROWTH for alert in agent().diagnosis.alerts_printed):
         await asyncio.sleep(leaks.SAMPLE_S)
         group = agent().worker_group
         if group is None or group.terminated or (free := memory.free_bytes()) is None:

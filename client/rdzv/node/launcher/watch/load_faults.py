@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from rdzv.api.checkpoints import latest, layouts, names, written
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent import symptoms
+from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.agent.facts import LoadFault
-from rdzv.node.agent.save_watch import News
+from rdzv.node.agent.work.save_watch import News
 from rendezvousd.common.text import headline
 
 _MISFITS = ("in loading state_dict for", "loaded state dict")  # of a module, and of an optimizer

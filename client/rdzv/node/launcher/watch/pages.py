@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from rdzv.compat import native
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent.limits import Reading
-from rdzv.node.agent.lost_steps import OptimizerCount
+from rdzv.node.agent.diagnosis.limits import Reading
+from rdzv.node.agent.work.lost_steps import OptimizerCount
 from rdzv.node.launcher.watch.recorder import Recorder
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (

@@ -1,4 +1,4 @@
-"""Collect the signs of life of this node's workers. `rdzv.node.agent.stages` says what follows from them.
+"""Collect the signs of life of this node's workers. `rdzv.node.agent.diagnosis.stages` says what follows from them.
 
 Reports and output cost nothing to read. Collectives, data and places need a look, which runs in a thread. For a limit
 that depends on work, the worker samples its own stack; see pauses.py. For an alert it has no part in the look.
@@ -18,9 +18,9 @@ from msgspec import Struct
 from rdzv.bare import gloo_threads, proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent.alert_watch import Sample
-from rdzv.node.agent.pauses import Look, PauseWatch
-from rdzv.node.agent.stages import Sign
+from rdzv.node.agent.diagnosis.alert_watch import Sample
+from rdzv.node.agent.diagnosis.pauses import Look, PauseWatch
+from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.launcher.watch import timeouts
 from rdzv.node.launcher.watch.evidence import NoStack, py_spy
 from rdzv.node.launcher.watch.pages import Pages, WorkerPage

@@ -2,8 +2,8 @@
 
     worker ──news──→ SaveWatch ──files──→ written.inspect ──facts──→ agent
 
-It also executes the wait of a stop for a save, and the guard of a round. The rules are in rdzv.node.agent.checkpoints
-and rdzv.node.agent.save_watch.
+It also executes the wait of a stop for a save, and the guard of a round. The rules are in
+rdzv.node.agent.work.checkpoints and rdzv.node.agent.work.save_watch.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from rdzv.api.checkpoints import names, written
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import checkpoints, facts
-from rdzv.node.agent.save_watch import News, Save, SaveWatch
+from rdzv.node.agent import facts
 from rdzv.node.agent.state import Agent
+from rdzv.node.agent.work import checkpoints
+from rdzv.node.agent.work.save_watch import News, Save, SaveWatch
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import load_faults
 from rdzv.node.launcher.watch.pages import Pages, WorkerPage
@@ -122,7 +123,7 @@ class Saves:
             return
         self._round, self._round_uid = group.assignment.round, group.round_uid
         self._last, self._is_stopping = None, False
-        guarded = [saved.path for saved in (*self._agent().checkpoints.saved, *self._own.saved)]
+        guarded = [saved.path for saved in (*self._agent().remembered.checkpoints.saved, *self._own.saved)]
         for local_rank, page in self._pages.of_workers.items():
             with suppress(OSError):  # at a limit of files, the worker trains without an observer
                 worker = self._workers[local_rank] = _Worker(page)
@@ -185,7 +186,7 @@ class Saves:
             self._changed.set()
             if news.kind in ("loaded", "unloadable"):
                 worker.loads = [*worker.loads, news][-LOADS_KEPT:]
-                newest = self._agent().checkpoints.newest
+                newest = self._agent().remembered.checkpoints.newest
                 if news.kind == "loaded" and newest is not None and Path(news.path).is_relative_to(newest.path):
                     self._note_resume()
             elif news.kind == "opened":
@@ -212,7 +213,7 @@ class Saves:
         return pid not in (None, int(call.pid)) and proc_tree.process_state(int(call.pid)) in ("", "Z")
 
     def _note_resume(self) -> None:
-        if self._agent().checkpoints.opened_round < self._round:
+        if self._agent().remembered.checkpoints.opened_round < self._round:
             self._apply(facts.CheckpointsSeen(Checkpoints(opened_round=self._round)))
 
     # -------------------------------------------------------------------------------------------- files
@@ -308,7 +309,7 @@ class Saves:
     def _report(self, now: float) -> None:
         agent, unsaved = self._agent(), self.unsaved()
         answer = checkpoints.with_limits(agent, unsaved, now) if unsaved is not None and self._was_asked else None
-        last = agent.saves.unsaved
+        last = agent.work.saves.unsaved
         if answer is not None and last is not None and now < self._answered_at + REFRESH_S:
             notice_s = last.notice_s if last.notice_s and answer.notice_s else answer.notice_s
             if replace(answer, steps=last.steps, seconds=last.seconds, notice_s=notice_s) == last:
@@ -322,7 +323,7 @@ class Saves:
             is_plain=unsaved is not None,
             unsaved=answer,
         )
-        if seen != agent.saves:
+        if seen != agent.work.saves:
             self._apply(seen)
 
     # -------------------------------------------------------------------------------------------- the guard
@@ -334,7 +335,7 @@ class Saves:
         if any(checkpoints.has_gone_on(agent, count.began) for count in self._pages.optimizer_counts()):
             self._note_resume()
         for local_rank, worker in self._workers.items():
-            if self._agent().checkpoints.opened_round >= self._round:
+            if self._agent().remembered.checkpoints.opened_round >= self._round:
                 worker.page.words[Word.GUARD] = 0
                 worker.replaces = None
             elif worker.replaces is not None and now >= worker.replaces[1] + OTHER_NODES_S:
@@ -404,8 +405,10 @@ class Saves:
     def last_lines(self) -> list[str]:
         """Return the line about the newest checkpoint, for a job that has not succeeded."""
         agent = self._agent()
-        newest = agent.checkpoints.newest
-        if newest is None or any((it.kind, it.round) == (RESUME_FAILED, self._round) for it in agent.alerts_printed):
+        newest = agent.remembered.checkpoints.newest
+        if newest is None or any(
+            (it.kind, it.round) == (RESUME_FAILED, self._round) for it in agent.diagnosis.alerts_printed
+        ):
             return []
         if newest.path in self._torn:
             return [f"the last save to {one_line(newest.path)} did not finish, so that checkpoint may be torn"]

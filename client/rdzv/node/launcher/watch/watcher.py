@@ -9,12 +9,15 @@ import time
 from collections.abc import Callable
 
 from rdzv.bare.proc_tree import process_state
-from rdzv.node.agent import facts, hangs, messages, vitals, work
-from rdzv.node.agent.alert_watch import POLL_S
-from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, Reading, all_save
+from rdzv.node import messages
+from rdzv.node.agent import facts
+from rdzv.node.agent.diagnosis import hangs, vitals
+from rdzv.node.agent.diagnosis.alert_watch import POLL_S
+from rdzv.node.agent.diagnosis.limits import TICK_S, BusyWatch, Idle, Reading, all_save
+from rdzv.node.agent.diagnosis.pauses import HangWatch
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
-from rdzv.node.agent.pauses import HangWatch
 from rdzv.node.agent.state import Agent
+from rdzv.node.agent.work import busy, going_back
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import core_dumps
 from rdzv.node.launcher.watch.alerts import ServiceAlerts, TrainingAlerts
@@ -36,7 +39,8 @@ GATE_NS = 500_000_000  # no phase begins for this long after the last poll; the 
 
 
 class WorkerWatcher:
-    """Passes the samples of the workers to the rules of `rdzv.node.agent.stages`, and their answers to the agent.
+    """Passes the samples of the workers to the rules of `rdzv.node.agent.diagnosis.stages`, and their answers to the
+    agent.
 
     The launcher has one, and runs `run` as a task. All calls belong to its event loop.
     """
@@ -88,7 +92,7 @@ class WorkerWatcher:
     def follow(self) -> None:
         """Begin or end a wait for busy workers. The launcher calls this after each step of the agent."""
         agent = self._agent()
-        task = agent.worker_group.round_uid if agent.worker_group is not None else "", work.watch(agent)
+        task = agent.worker_group.round_uid if agent.worker_group is not None else "", busy.watch(agent)
         if task != self._task:
             self._task, self._asked_at = task, self._now()
             self._busy = BusyWatch(
@@ -218,11 +222,11 @@ class WorkerWatcher:
         agent, progress = self._agent(), self._progress
         if not agent.is_current:
             return  # the break of the round ends their pauses
-        progress.known = agent.pauses
+        progress.known = agent.remembered.pauses
         progress.after_step = group.after_step
         self._sampler.look_inside(progress.watches)
         self.idle = progress.update(readings, self._now())
-        if progress.known != agent.pauses:
+        if progress.known != agent.remembered.pauses:
             self._apply(facts.PausesLearnt(progress.known))
         for rank, watch in progress.watches.items():
             if text := watch.take_alert(group.assignment.first_rank + rank):
@@ -266,7 +270,7 @@ class WorkerWatcher:
         elif self._options.hang_limits.exist and not self._options.reports_steps:
             self._pages.watch_count()
         if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
-            self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
+            self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - going_back.REPEATED_STEPS)
 
     def end_round(self, round_uid: str) -> facts.WorkersGone:
         """Return the fact for a round whose workers no longer act."""
@@ -299,7 +303,7 @@ class WorkerWatcher:
             self._apply(facts.SizesRequested(round_uid=group.round_uid, world_sizes=sizes))
         if self._began == group.round_uid:
             return False
-        if (group.after_step or 0) <= work.REPEATED_STEPS:  # there is nothing to lose
+        if (group.after_step or 0) <= going_back.REPEATED_STEPS:  # there is nothing to lose
             return False
         if (found := self._pages.began_after(group.round_uid)) is None:
             return True
@@ -313,7 +317,7 @@ class WorkerWatcher:
 
     def _poll_busy(self, group: WorkerGroup, watch: Watch) -> None:
         """Report which workers would lose work if they had to leave their round now."""
-        waited_s, loops = self._now() - self._asked_at, self._agent().loops
+        waited_s, loops = self._now() - self._asked_at, self._agent().inprocess.loops
         pages = self._pages.of_workers if self._pages.round_uid == group.round_uid else {}
         if watch is Watch.END_PHASES:
             for page in pages.values():

@@ -126,7 +126,7 @@ class RehearsalNode(Launcher):
         super()._print_end(end if end.code else msgspec.structs.replace(end, text="the workers have ended"), notes)
 
     def _log(self, line: orders.LogLine) -> None:
-        if not self._has_restarted or line.text != self._agent.went_back_printed:  # it goes back on purpose
+        if not self._has_restarted or line.text != self._agent.printed.went_back:  # it goes back on purpose
             super()._log(line)
 
     def _without_comparison(self, end: orders.Exit) -> verdict.Verdict:
@@ -138,7 +138,7 @@ class RehearsalNode(Launcher):
 
     def _broken(self, cause: Cause | None) -> verdict.Verdict:
         """A rank stops when its record is complete, so one that has skipped an update seems to hang."""
-        if alert := next((it for it in self._agent.alerts_printed if it.kind == STEPS_ASIDE), None):
+        if alert := next((it for it in self._agent.diagnosis.alerts_printed if it.kind == STEPS_ASIDE), None):
             return verdict.steps_aside(alert.text)
         if (seat := self._seat) and cause and cause.failure and cause.failure.kind == HUNG:
             ranks = range(seat.first_rank, seat.first_rank + seat.slots)

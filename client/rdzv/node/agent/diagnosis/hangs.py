@@ -1,0 +1,54 @@
+"""What a node does about workers that may hang. The daemon decides whether they do."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.diagnosis.limits import Limits, Reading
+from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
+from rdzv.node.agent.failures import verdicts
+from rdzv.node.agent.model import WORKER_HUNG, Assignment, WorkerGroup
+from rdzv.node.agent.orders import CollectEvidence
+from rdzv.node.agent.state import Agent, Step
+from rendezvousd.common.model import Hang
+
+# To stop workers that hang. A Python signal handler never runs inside a collective, so more time does not help.
+HUNG_GRACE_S = 1.0
+
+
+def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | EvidenceCollected) -> WorkerGroup:
+    """Return the group of this node after this fact about workers that may hang."""
+    hang = worker_group.hang if worker_group.hang is not None else Hang()
+    if isinstance(fact, HangSuspected):
+        return replace(worker_group, hang=replace(hang, suspected=fact.suspected))
+    stuck = verdicts.is_stuck(agent, fact.step)
+    return replace(worker_group, hang=replace(hang, check=fact.check, workers=fact.workers, no_progress=stuck))
+
+
+def collect_evidence(agent: Agent, now: float) -> Step:
+    """Find out what the workers do, once for each check of the daemon."""
+    worker_group, desired_state = agent.worker_group, agent.desired_state
+    if worker_group is None or desired_state is None or not agent.is_current or worker_group.stop_at is not None:
+        return agent, []
+    check = worker_group.round_uid, desired_state.hang_check
+    if not desired_state.hang_check or check == agent.diagnosis.hang_checked:
+        return agent, []
+    return agent.with_diagnosis(hang_checked=check), [CollectEvidence(round_uid=check[0], check=check[1])]
+
+
+def stop_grace_s(agent: Agent) -> float:
+    """Return how long the workers have to stop."""
+    grace_s = agent.config.stop_grace_s
+    return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s
+
+
+def latest_seat(agent: Agent, group: WorkerGroup) -> Assignment:
+    """Return the seat of these workers with the job's present --max-restarts, which can change during a round."""
+    status = agent.desired_state.status if agent.desired_state is not None else None
+    return status if isinstance(status, Assignment) and status.round_uid == group.round_uid else group.assignment
+
+
+def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:
+    """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
+    is_chosen = not limits.for_rescue or reading.starts or reading.sleeps or (reading.is_left and limits.exit_s)
+    return not is_chosen and seat.restart_count >= seat.max_restarts

@@ -1,0 +1,36 @@
+"""The node's part in a check of which nodes reach each other. See rendezvousd.core.rules.peers."""
+
+from __future__ import annotations
+
+from rdzv.node.agent.facts import PeerTried
+from rdzv.node.agent.model import DesiredState, Offer
+from rdzv.node.agent.orders import Order, ReachPeer
+from rdzv.node.agent.state import Agent, Step
+
+AGAIN_S = 3.0  # before a failed attempt is repeated
+
+
+def tried(agent: Agent, fact: PeerTried) -> Agent:
+    """Return the agent with the result of an attempt."""
+    reached = {**agent.diagnosis.reached, fact.offer_id: fact.reached}
+    return agent.with_diagnosis(reached=reached, reaching=agent.diagnosis.reaching - {fact.offer_id})
+
+
+def check(agent: Agent, now: float) -> Step:
+    """Connect to each peer that the daemon lists, until it is reached. Forget the others."""
+    state, uid = agent.desired_state, agent.config.node_uid
+    listed = state.peers if state is not None and uid in state.checkers else ()
+    if not listed and not agent.diagnosis.reached:
+        return agent, []
+    peers = {it.offer_id: it for it in listed if not it.offer_id.startswith(f"{uid}-")}
+    reached = {offer_id: it for offer_id, it in agent.diagnosis.reached.items() if offer_id in peers}
+    due = [offer_id for offer_id in peers if not reached.get(offer_id) and offer_id not in agent.diagnosis.reaching]
+    orders: list[Order] = [_order(state, peers[it], AGAIN_S if it in reached else 0.0) for it in due if state]
+    return agent.with_diagnosis(reached=reached, reaching=agent.diagnosis.reaching.union(due)), orders
+
+
+def _order(state: DesiredState, offer: Offer, after_s: float) -> ReachPeer:
+    paths = state.peer_paths.get(offer.offer_id)
+    if paths is None:
+        return ReachPeer(offer, after_s)
+    return ReachPeer(offer, after_s, paths.of(state.peer_library), paths.key)

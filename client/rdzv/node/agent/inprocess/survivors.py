@@ -1,0 +1,183 @@
+"""Which workers live on from one round to the next (`--recovery=inprocess`). See rdzv.inprocess.
+
+    STARTS ──→ IN ──LeaveRound──→ OUT ──Spawn──→ IN
+                └──→ DONE, LEFT
+
+A stop is held back while a worker is IN, for `Config.leave_round_s` at most. Then:
+
+    OUT      is kept, and goes on in the next round. If none follows, it is dismissed
+    IN       is killed, unless it is only busy and the job needs its state (rdzv.node.agent.work.busy)
+    others   are stopped, and started again
+"""
+
+from __future__ import annotations
+
+import signal
+
+from msgspec.structs import replace
+
+from rdzv.node.agent import messages
+from rdzv.node.agent.facts import LeaveRequested, LinkClosed, LoopChanged
+from rdzv.node.agent.inprocess.state import HeldStop
+from rdzv.node.agent.membership.agreed_stop import echo_left_s
+from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, LoopPhase, Watch
+from rdzv.node.agent.orders import (
+    Dismiss,
+    GiveUp,
+    KillNow,
+    LeaveRound,
+    LogLine,
+    Order,
+    PeerFinished,
+    Spawn,
+    Stop,
+    Topic,
+)
+from rdzv.node.agent.state import Agent, Step
+from rdzv.node.agent.work import busy
+
+
+def waiting(agent: Agent) -> frozenset[int]:
+    """Return the local ranks that wait for the next round."""
+    return _in_phase(agent, LoopPhase.OUT)
+
+
+def adapt(decided: Step, now: float) -> Step:
+    """Adapt the orders of a rule of membership to workers that outlive their round.
+
+    Membership starts and stops all workers of a node together. Here its `Spawn` leaves out those that wait for the
+    round, its `Stop` may be held back until they have left theirs, and its `KillNow` ends that wait.
+    """
+    agent, orders = decided
+    adapted: list[Order] = []
+    for order in orders:
+        if isinstance(order, Spawn):
+            agent, more = _spawn(agent, order.assignment)
+        elif isinstance(order, Stop):
+            agent, more = _stop(agent, order, now)
+        elif isinstance(order, KillNow):
+            agent, more = _hurry(agent, now)
+        else:
+            more = [order]
+        adapted += more
+    return agent, adapted
+
+
+def _spawn(agent: Agent, seat: Assignment) -> Step:
+    """Start the workers of a round, except those that wait for it."""
+    kept = waiting(agent)
+    ranks = range(seat.slots if agent.config.in_process else 0)
+    loops = {rank: LoopPhase.OUT if rank in kept else LoopPhase.STARTS for rank in ranks}
+    starts = replace(agent.failures.starts, survivors=kept)
+    return agent.with_inprocess(loops=loops, holders=frozenset()).with_failures(starts=starts), [Spawn(seat, kept)]
+
+
+def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> Step:
+    """Return the agent after a worker's message, or after the end of its socket."""
+    group, before = agent.worker_group, agent.inprocess.loops.get(fact.local_rank)
+    if isinstance(fact, LinkClosed):
+        if before in (None, LoopPhase.DONE):  # the second one stays, so that no node joins before its process has ended
+            return agent, []
+        agent = agent.with_inprocess(
+            loops={rank: it for rank, it in agent.inprocess.loops.items() if rank != fact.local_rank}
+        )
+        return _follow(agent, messages.PROCESS_ENDED), []
+    is_over = group is not None and group.round_uid == fact.round_uid and group.stop_at is not None
+    orders: list[Order] = []
+    if fact.phase is LoopPhase.IN and is_over:  # it has just reached its loop
+        orders.append(LeaveRound(frozenset({fact.local_rank})))
+    if before is not None:  # otherwise it is being stopped
+        agent = agent.with_inprocess(loops={**agent.inprocess.loops, fact.local_rank: fact.phase})
+    if fact.phase is LoopPhase.OUT and fact.holds_state:
+        agent = agent.with_inprocess(holders=agent.inprocess.holders | {fact.local_rank})
+    return (_follow(agent, fact.text) if fact.phase is LoopPhase.LEFT else agent), orders
+
+
+def peer_finished(agent: Agent) -> list[Order]:
+    """Return the orders after a worker has succeeded. The others must not wait for a break if a collective fails."""
+    others = _in_phase(agent, LoopPhase.IN)
+    return [PeerFinished(others)] if others else []
+
+
+def _stop(agent: Agent, order: Stop, now: float) -> Step:
+    """Begin to stop a round. `keep`: workers may go on in the next one."""
+    keep = order.next_round and agent.break_kind != RESTART_REQUESTED
+    if agent.skips_grace or not (keep or agent.config.never_replaced):
+        order = replace(order, grace_s=0.0) if agent.skips_grace else replace(order, after_s=echo_left_s(agent, now))
+        return agent.with_inprocess(loops={}), [Dismiss(), order] if agent.inprocess.loops else [order]
+    inside = _in_phase(agent, LoopPhase.IN)
+    if not inside:
+        return _stop_others(agent, order, now)
+    due_at = now + min(agent.config.leave_round_s, order.grace_s)
+    held = HeldStop(order=order, due_at=due_at, kill_at=now + order.grace_s)
+    return agent.with_inprocess(held_stop=held), [LeaveRound(inside)]
+
+
+def release_stop(agent: Agent, now: float) -> Step:
+    """Order the stop that was held back, once all workers have left the round or their time is over."""
+    held = agent.inprocess.held_stop
+    if held is None or ((stuck := _in_phase(agent, LoopPhase.IN)) and now < held.due_at):
+        return agent, []
+    if stuck and _awaits_first_look(agent, held):
+        return agent, []
+    if stuck and not held.is_final and busy.spares_busy_workers(agent):
+        assert agent.worker_group is not None
+        waits: list[Order] = [LogLine(Topic.NEWS, messages.waits_for_state(agent.worker_group.busy[0]))]
+        return (
+            (agent, []) if held.is_overdue else (agent.with_inprocess(held_stop=replace(held, is_overdue=True)), waits)
+        )
+    given_up = frozenset() if agent.config.never_replaced else stuck
+    left_s = max(0.0, held.kill_at - now)
+    order = replace(held.order, grace_s=left_s, save_s=min(held.order.save_s, left_s), given_up=given_up)
+    agent, orders = _stop_others(agent.with_inprocess(held_stop=None), order, now)
+    if not stuck:
+        return agent, orders
+    if agent.config.never_replaced:
+        return _follow(agent, messages.still_in_round(agent.config.leave_round_s)), [GiveUp(stuck), *orders]
+    return agent, [LogLine(Topic.NEWS, messages.replaces(sorted(stuck), agent.config.leave_round_s)), *orders]
+
+
+def _hurry(agent: Agent, now: float) -> Step:
+    """End the grace of the present stop."""
+    if agent.inprocess.held_stop is not None:
+        agent = agent.with_inprocess(
+            held_stop=replace(agent.inprocess.held_stop, due_at=now, kill_at=now, is_final=True)
+        )
+    return agent, [KillNow()]
+
+
+def due_at(agent: Agent) -> float | None:
+    """Return when workers must have left their round. None: no stop waits for them."""
+    held = agent.inprocess.held_stop
+    return None if held is None or held.is_overdue or _awaits_first_look(agent, held) else held.due_at
+
+
+def last_stop(agent: Agent) -> Stop | None:
+    """Return how a launcher that exits ends the workers that wait for a round. None: there are none."""
+    grace_s = 0.0 if agent.skips_grace else agent.config.stop_grace_s
+    has_workers = waiting(agent) or agent.inprocess.set_up.uid
+    return Stop(round_uid="", signal=int(signal.SIGTERM), grace_s=grace_s) if has_workers else None
+
+
+def _awaits_first_look(agent: Agent, held: HeldStop) -> bool:
+    """A launcher that was paused may reach the deadline before it has seen whether its workers are busy."""
+    group = agent.worker_group
+    is_unseen = group is not None and group.watched is not Watch.LEAVE
+    return is_unseen and not held.is_final and busy.watch(agent) is Watch.LEAVE
+
+
+def _stop_others(agent: Agent, order: Stop, now: float) -> Step:
+    kept = waiting(agent)
+    order = replace(order, survivors=kept, after_s=echo_left_s(agent, now))
+    return agent.with_inprocess(loops=dict.fromkeys(kept, LoopPhase.OUT)), [order]
+
+
+def _follow(agent: Agent, why: str) -> Agent:
+    """Leave the job after the loss of a worker that cannot be replaced."""
+    if not agent.config.never_replaced or agent.leaving is not None:
+        return agent
+    return replace(agent, leaving=LeaveRequested(signal=0, reason=why))
+
+
+def _in_phase(agent: Agent, phase: LoopPhase) -> frozenset[int]:
+    return frozenset(rank for rank, it in agent.inprocess.loops.items() if it is phase)

@@ -1,0 +1,24 @@
+"""The node's copy of the job's trainings. See Trainings in rendezvousd.core.rules.trainings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rdzv.node.agent.model import DesiredState
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.trainings import remember
+
+
+def used(agent: Agent, trainings: Iterable[str]) -> Agent:
+    return agent.with_remembered(trainings=remember(agent.remembered.trainings, trainings))
+
+
+def received(agent: Agent, old: DesiredState | None, new: DesiredState) -> Agent:
+    """Return the agent with the daemon's list, so all nodes have one order. It keeps what the daemon has not got."""
+    if new.work.trainings == agent.remembered.trainings:
+        return agent
+    # Otherwise the node would report again what has given way, and the list would never come to rest.
+    had = old.work.trainings if old is not None and (old.term, old.job_uid) == (new.term, new.job_uid) else ()
+    return agent.with_remembered(
+        trainings=remember(new.work.trainings, (it for it in agent.remembered.trainings if it not in had))
+    )

@@ -1,0 +1,71 @@
+"""What `--rescue` adds to a drain: a bare SIGTERM begins one, and workers that miss the agreed stop are rescued."""
+
+from __future__ import annotations
+
+import math
+import signal
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.facts import StopMissed, StopPlanned
+from rdzv.node.agent.model import WorkerGroup
+from rdzv.node.agent.orders import CheckStop, Exit, Order, SignalWorkers
+from rdzv.node.agent.rescue.stop_plan import STEP_S
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.model import WorkerGroupPhase
+
+
+def may_rescue(agent: Agent) -> bool:
+    """Return whether the workers may have a step to save.
+
+    Rule "Save first": With `--rescue`, the first SIGTERM drains a node whose workers run. If they reach no agreed stop
+    in time, their last saved step is rescued. The exit code is that of the signal, and a second one kills them.
+    Why: A preemption is the most common end of a round, and its signal must not cost more than a crash.
+    Checked in tests/node/unit/agent/rescue/test_sigterm.py.
+    """
+    group, config = agent.worker_group, agent.config
+    if not config.rescue or config.in_process or agent.leaving_for_good or group is None or group.terminated:
+        return False
+    runs = group.phase is WorkerGroupPhase.RUNNING and agent.away is None
+    return group.stop_at is None and (runs or bool(agent.rescue.armed))
+
+
+def check_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Ask whether the workers have reached their stop. Those that have may write a checkpoint, and are left alone."""
+    at, group = stop_checked_at(agent), agent.worker_group
+    if at is not None and group is not None and group.has_sigterm is False:
+        passed_on = SignalWorkers(signal=int(signal.SIGTERM), after_s=0.0)
+        return replace(agent, worker_group=replace(group, has_sigterm=True)), [passed_on]
+    if at is None or group is None or now < at:
+        return agent, []
+    return replace(agent, worker_group=replace(group, stop_checked=True)), [CheckStop(group.round_uid)]
+
+
+def with_deadline(group: WorkerGroup, fact: StopMissed | StopPlanned, now: float) -> WorkerGroup:
+    """Note when the workers are held. Held workers cannot save, so a script's own handler has its time first."""
+    if isinstance(fact, StopPlanned):
+        return replace(group, hold_at=now if fact.holds else math.inf, stop_checked=False)
+    if fact.has_handlers and group.has_sigterm is None:
+        return replace(group, stop_checked=False, has_sigterm=False)
+    return replace(group, stop_missed=True)
+
+
+def stop_checked_at(agent: Agent) -> float | None:
+    """Return when CheckStop is due. None: never. A training without snapshots has no plan."""
+    group, fact = agent.worker_group, agent.drain
+    if group is None or fact is None or not agent.rescue.armed:
+        return None
+    hold_at = group.hold_at
+    if hold_at is None or not agent.trials.has_shards:
+        hold_at = agent.drain_until - fact.grace_s + STEP_S if fact.signal else math.inf
+    if hold_at == math.inf or group.stop_checked or group.stop_at is not None or group.terminated:
+        return None
+    return hold_at + (agent.config.stop_grace_s if group.has_sigterm else 0.0)
+
+
+def with_code_of_signal(agent: Agent, exit_: Exit) -> Exit:
+    """Return the Exit that the node would have without `--rescue`."""
+    if agent.drain is None or not agent.drain.signal or exit_.code != DRAINED or exit_.has_failed:
+        return exit_
+    return replace(exit_, code=128 + agent.drain.signal, is_outcome=False)

@@ -1,0 +1,149 @@
+"""What a node does about the checkpoints of its script: it shares them with the job, lets a stop wait for a save,
+guards them in a round that has not resumed, and explains a resume that fails.
+
+rendezvousd.core.rules.saves decides when a planned change waits for the next checkpoint.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.console import events
+from rdzv.node.agent.facts import CheckpointsSeen, LoadFault, OverwriteRefused, SavesSeen, WorkerEnded
+from rdzv.node.agent.line_kinds import LineKind
+from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, WorkerGroup
+from rdzv.node.agent.orders import LogLine, Order, Topic
+from rdzv.node.agent.state import Agent, Step
+from rendezvousd.common.checkpoints import Unsaved
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
+from rendezvousd.common.model import OVERWRITE, WorkerGroupPhase
+from rendezvousd.common.notices import with_exception
+from rendezvousd.common.text import one_line
+from rendezvousd.common.vitals import RESUME_FAILED, SAVE_FAILED
+
+
+def apply(agent: Agent, fact: SavesSeen | CheckpointsSeen | OverwriteRefused, now: float) -> Agent:
+    if isinstance(fact, CheckpointsSeen):
+        return agent.with_remembered(checkpoints=agent.remembered.checkpoints.merge(fact.checkpoints))
+    group = agent.worker_group
+    if group is None or group.round_uid != fact.round_uid:
+        return agent
+    if isinstance(fact, SavesSeen):
+        trained_round = group.assignment.round if fact.has_stepped else agent.work.trained_round
+        return agent.with_work(saves=fact, trained_round=trained_round)
+    if group.stop_at is not None or group.terminated:
+        return agent
+    failure = group.failure(fact.local_rank, _not_resumed(fact.path), now, OVERWRITE)
+    failures = (replace(failure, exit_code=DO_NOT_RUN_AGAIN), *group.failures)
+    return replace(agent, worker_group=replace(group, phase=WorkerGroupPhase.FAILED, failures=failures))
+
+
+def follow(agent: Agent, _: float) -> Step:
+    """Remember what has ended the training, and print that a change waits for a save."""
+    desired, group = agent.desired_state, agent.worker_group
+    if desired is None or group is None:
+        return agent, []
+    number, cause = group.assignment.round, desired.cause
+    if cause is not None and agent.work.trained_round == number == desired.watermark.round - bool(
+        desired.active_round_uid
+    ):
+        text = with_exception(f"the training had ended in round {number}: {cause.text}", events.output_of(agent, cause))
+        agent = agent if agent.work.ended_by.startswith(text) else agent.with_work(ended_by=text)
+    awaited = desired.work.awaits_save if agent.is_current else ""
+    if awaited == agent.printed.awaits_save:
+        return agent, []
+    lines: list[Order] = [LogLine(Topic.NEWS, awaited, kind=LineKind.OF_JOB)] if awaited else []
+    return agent.with_printed(awaits_save=awaited), lines
+
+
+def is_asked(agent: Agent) -> bool:
+    """Return whether a change of the running round may wait for the next save."""
+    desired = agent.desired_state
+    return desired is not None and agent.is_current and (desired.work.asks or desired.agreed_stop is not None)
+
+
+def with_limits(agent: Agent, unsaved: Unsaved, now: float) -> Unsaved:
+    """Return what the workers would lose, with the time that this node has for a stop."""
+    config, drain = agent.config, agent.drain
+    notice_s = math.inf if drain is None else drain.notice_s - (now - (agent.drain_until - drain.grace_s))
+    return replace(
+        unsaved,
+        # SIGKILL follows that signal soon, unless the user has named the grace between them.
+        cannot_wait=unsaved.cannot_wait or (agent.got_sigterm and signal.SIGTERM not in config.drain_signals),
+        stop_s=math.ceil(config.stop_grace_s),
+        notice_s=0 if notice_s == math.inf else max(1, int(notice_s)),
+    )
+
+
+def save_s(agent: Agent, group: WorkerGroup, waited_s: float) -> float:
+    """Return how long the stop of these workers waits for a save. `waited_s`: the used part of their grace.
+
+    Rule "Finish the save": A stop waits for a healthy worker whose save moves, within `--shutdown-timeout`. This holds
+    also if another worker hangs. A second signal ends the wait.
+    Why: The save may be replacing the only checkpoint.
+    Checked in tests/node/e2e/test_checkpoints.py.
+    """
+    if agent.skips_grace or any(failure.kind == OVERWRITE for failure in group.failures):
+        return 0.0
+    return max(0.0, agent.config.stop_grace_s - waited_s)
+
+
+def is_guarded(agent: Agent, seat: Assignment) -> bool:
+    """Return whether the workers of this seat may change the job's checkpoints only after a resume.
+
+    Rule "No overwrite": If a job has a fixed size and `--max-restarts=0`, a later round may replace or delete its
+    checkpoints only if a rank has opened one, or if the count of an optimizer has gone on. Otherwise the job ends.
+    Why: torchrun would have ended the job, so its script need not resume by itself.
+    Checked in tests/node/unit/agent/work/test_checkpoints.py.
+    """
+    config, steered = agent.config, agent.remembered.decisions.steered
+    is_fixed = config.min_nodes == config.max_nodes if steered is None else steered.min_nodes == steered.max_nodes
+    cause = agent.desired_state.cause if agent.desired_state is not None else None
+    is_allowed = seat.max_restarts > 0 or not is_fixed or (cause is not None and cause.kind == RESTART_REQUESTED)
+    keeps_state = config.rescue or config.in_process or bool(seat.service)
+    return seat.round > 1 and bool(agent.remembered.checkpoints.saved) and not is_allowed and not keeps_state
+
+
+def has_gone_on(agent: Agent, began: int) -> bool:
+    """Return whether an optimizer that has begun its round with this count has the state of the newest checkpoint."""
+    newest = agent.remembered.checkpoints.newest
+    return began > 0 and (newest is None or newest.step is None or began >= newest.step - 1)
+
+
+def cannot_resume(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> bool:
+    """Return whether this failure ends the job.
+
+    Rule "Failed resume": If the same load fails in `--no-progress-restarts` rounds in a row before any step, and no
+    wait can cure its error, the job ends.
+    Why: Further restarts would only bury the failure that had ended the training.
+    Checked in tests/node/unit/agent/work/test_checkpoints.py.
+    """
+    limit, last = agent.config.no_progress_restarts, group.assignment.round
+    if fact.load_fault not in (LoadFault.TORN, LoadFault.REFUSED) or not 0 < limit <= last:
+        return False
+    alerts = [alert for alert in agent.diagnosis.alerts_printed if alert.kind == RESUME_FAILED]
+    by_round = ({alert.text for alert in alerts if alert.round == last - back} for back in range(limit))
+    return bool(set.intersection(*by_round))
+
+
+def explanations(agent: Agent) -> list[str]:
+    """Return what the last line of a failed job adds about its checkpoints."""
+    last = agent.watermark.round
+    saves = [
+        it.text
+        for it in agent.diagnosis.alerts_printed
+        if it.kind == SAVE_FAILED and it.round >= agent.work.trained_round
+    ]
+    resumes = [it.text for it in agent.diagnosis.alerts_printed if (it.kind, it.round) == (RESUME_FAILED, last)]
+    before = [agent.work.ended_by] if resumes and agent.work.ended_by and agent.work.trained_round < last else []
+    return [*resumes[:1], *before, *saves[:1]]
+
+
+def _not_resumed(path: str) -> str:
+    return (
+        f"This round began again without loading a checkpoint, and would have replaced or deleted {one_line(path)}.\n"
+        "That checkpoint is unchanged. To resume in each round, give --checkpoint-dir and --resume-args."
+    )

@@ -1,0 +1,1 @@
+"""Tests of rdzv.node.agent.membership."""
