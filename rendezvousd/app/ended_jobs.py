@@ -7,10 +7,11 @@ import logging
 from functools import partial
 
 from rendezvousd.common.text import cut, one_line
-from rendezvousd.core import reports
 from rendezvousd.core.errors import NoSuchNode
-from rendezvousd.core.history import JobEventKind
-from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.status import job_reports
+from rendezvousd.core.status.history import JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -65,9 +66,9 @@ class EndedJobs:
             if job_entry.reported_round == claim:
                 return pb.ClaimReportReply()
             age_s = max(sum(engine.history.time_spent(job).values()), request.uptime_ms / 1000)
-            if not reports.is_due(job, age_s, (recorded.event for recorded in engine.history.of(job))):
+            if not job_reports.is_due(job, age_s, (recorded.event for recorded in engine.history.of(job))):
                 return pb.ClaimReportReply()
-            await asyncio.sleep(reports.wait_s(job, uid))
+            await asyncio.sleep(job_reports.wait_s(job, uid))
             if job_entry.reported_round == claim:
                 return pb.ClaimReportReply()
             job_entry.reported_round = claim

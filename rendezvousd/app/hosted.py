@@ -7,7 +7,7 @@ import os
 
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams

@@ -12,9 +12,12 @@ from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, Event
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.common.vitals import BAD_NODE, Alert
-from rendezvousd.core.history import JobEventKind
-from rendezvousd.core.model import CauseKind, Job
-from rendezvousd.core.rules import notifier, recurring, trainings
+from rendezvousd.core.failures import recurring
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.rescue import trainings
+from rendezvousd.core.status import notifier
+from rendezvousd.core.status.history import JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 

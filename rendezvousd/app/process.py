@@ -33,8 +33,8 @@ from rendezvousd.common.token_file import state_folder
 from rendezvousd.common.token_lines import digest_in
 from rendezvousd.config.encryption import key_problem, plain_text_line
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError, is_local
-from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.store.kv import KvLimits
 from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.leader.leadership import WILDCARDS, Services, advertised, serve_terms

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import rendezvousd
 from rendezvousd.common.extras import install_command
 from rendezvousd.common.redaction import without_secrets
-from rendezvousd.core.history import JobEventKind
+from rendezvousd.core.status.history import JobEventKind
 from rendezvousd.engine.history import Recovery
 from rendezvousd.engine.leader_gate import LeaderGate
 

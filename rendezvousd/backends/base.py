@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from rendezvousd.common.model import JobUid
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

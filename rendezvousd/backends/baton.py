@@ -18,7 +18,7 @@ from rendezvousd.backends.folder_files import Files
 from rendezvousd.common import aio
 from rendezvousd.common.folder_tree import NO_STATE, FolderError, hangs
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.lease_math import CLOCK_RATE
+from rendezvousd.core.membership.lease_math import CLOCK_RATE
 
 # Marks of a baton that no daemon holds. After ENDED, the tree may be removed. REMOVED: it is being removed.
 FREE, ENDED, REMOVED = "free", "ended", "removed"

@@ -1,7 +1,7 @@
 """Jobs in etcd, written by one leader at a time.
 
     <prefix>/leader                                  the leader (election.py)
-    <prefix>/jobs/<run id>/head                      a line of JSON, then the head of the record (core/record_writer.py)
+    <prefix>/jobs/<run id>/head                      a line of JSON, then the head of the record (core/persistence/)
     <prefix>/jobs/<run id>/parts/<name>@<generation> the parts of the record
     <prefix>/stores/, <prefix>/history/              the content of jobs' stores, and their histories (etcd_store.py)
 
@@ -28,15 +28,15 @@ from rendezvousd.backends import migrations
 from rendezvousd.backends.base import Stored
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdCompacted
-from rendezvousd.core import record_reader, record_writer, records
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
+from rendezvousd.core.persistence import record_reader, record_writer, records
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)
 
 DEFAULT_PREFIX = "/rendezvousd"
-FORMAT = (1, 0)  # major and minor version of the head's first line and of the keys, as in core/records.py
+FORMAT = (1, 0)  # major and minor version of the head's first line and of the keys, as in core/persistence/records.py
 # etcd accepts 128 operations in a transaction by default. This leaves room for the head, and for a lower limit.
 OPERATIONS_MAX = 100
 # etcd accepts requests of 1.5 MB by default. Two of the longest parts fit, and a head of at most some 20 KB.

@@ -1,6 +1,6 @@
 """The content of jobs' stores that outlives a round, in etcd.
 
-    <prefix>/stores/<job uid>/<record>      one for each record of the namespace's journal (core/kv_journal.py)
+    <prefix>/stores/<job uid>/<record>      one for each record of the namespace's journal (core/store/kv_journal.py)
     <prefix>/history/<job uid>/<record>     the history of the job is stored in the same way (kept_history.py)
     <prefix>/order/<name>/<lane>            stops late writes (etcd_order.py)
 

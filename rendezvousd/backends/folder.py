@@ -1,6 +1,6 @@
 """Jobs and their stores in a folder, as tables (folder_state.py, local_state.py).
 
-    jobs/<run id>        `head`, and `parts/<name>` (core/record_writer.py)
+    jobs/<run id>        `head`, and `parts/<name>` (core/persistence/record_writer.py)
     <name>/<job uid>     the records of a store, a history, or the cordons
 
 Tables and records that this version does not know are kept.
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from rendezvousd.backends.base import Stored
 from rendezvousd.backends.tables import TableSet
 from rendezvousd.common.model import JobUid
-from rendezvousd.core import record_reader, record_writer, records
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
+from rendezvousd.core.persistence import record_reader, record_writer, records
 
 log = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 
 
 class MemoryBackend:

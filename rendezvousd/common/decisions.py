@@ -30,4 +30,4 @@ class Decisions(Struct, frozen=True, kw_only=True):
     steered: Steered | None = None
     removals: tuple[Removal, ...] = ()
     closed: str = ""  # who has closed the job before this one and why, for people
-    has_store: bool = False  # the job has written to its own store; see rules.store_loss
+    has_store: bool = False  # the job has written to its own store; see core.store.store_loss

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 
 from rendezvousd.common.hints import Hint, escaped, parse_hint
 
-MAJOR, MINOR = 1, 0  # of the tree and of its state files, by the rules of core/records.py
+MAJOR, MINOR = 1, 0  # of the tree and of its state files, by the rules of core/persistence/records.py
 NO_STATE = "none"
 FIRST_BATON = f"0.0.{NO_STATE}.free"
 FOLDERS = ("head", "data", "hint")

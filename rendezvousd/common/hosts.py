@@ -1,6 +1,6 @@
 """What the daemon reports to all nodes about the hosts of their job.
 
-The protocol has a message with the name of each class. rendezvousd.core.standing has the decisions.
+The protocol has a message with the name of each class. rendezvousd.core.failures.standing has the decisions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The values of the protocol that mean the same to a launcher and to the daemon.
 
-Values that differ between the two are in `rdzv.node.agent.model` and `rendezvousd.core.model`. Both pure cores import
+Values that differ between the two are in `rdzv.node.agent.model` and `rendezvousd.core`. Both pure cores import
 this module, and a launcher does so before it loads protobuf. So `rendezvousd.v1.values` converts them.
 
 Records contain the fields of JobWatermark and the values of the enums. Durations are in seconds.
@@ -182,7 +182,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     collectives: tuple[Collective, ...] = ()
     answers: bool = False  # `collectives` is known
     no_stack: str = ""  # why `stack` is empty
-    is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
+    is_awaited: bool = False  # others may wait for it until its own limit; see core.diagnosis.excuses
     steps: int = 0  # grows with its steps
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
     pause: Pause | None = None  # None: `limit_s` is not the default of --rescue

@@ -2,7 +2,7 @@
 
 a daemon and a launcher     The daemon goes first. Neither works with a release before OLDEST; see rpc.version_skew
 a launcher and its workers  They have one release
-two nodes of a job          They may differ. Under --rescue they need the same RESCUE_WIRE; see core.rules.releases
+two nodes of a job          They may differ. Under --rescue they need the same RESCUE_WIRE; see core.rescue.releases
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a node reports of a round that is over, and what the daemon concludes for the next one.
 
-The protocol has a message with the name of each class. rendezvousd.core.rules.verdicts has the decisions.
+The protocol has a message with the name of each class. rendezvousd.core.failures.verdicts has the decisions.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from rendezvousd.config.options import (
     EtcdOptions,
     Option,
 )
-from rendezvousd.core.lease_math import LEASE_MAX_S
+from rendezvousd.core.membership.lease_math import LEASE_MAX_S
 from rendezvousd.core.settings import Limits, Timing
 
 DESCRIPTION = """\

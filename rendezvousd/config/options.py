@@ -22,8 +22,8 @@ from rendezvousd.common.values import (
     seconds,
     whole,
 )
-from rendezvousd.core.command import Command
-from rendezvousd.core.hosting import Hosting
+from rendezvousd.core.hosting.served_job import Hosting
+from rendezvousd.core.membership.command import Command
 from rendezvousd.core.settings import ACCOUNT_S, Limits, Timing
 
 PREFIX = "RENDEZVOUSD_"

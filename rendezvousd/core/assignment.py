@@ -8,10 +8,16 @@ from msgspec import Struct
 
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
-from rendezvousd.core import readiness
-from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
-from rendezvousd.core.rules import ending, growth, peers, programs, recover, rescue, sealing, silence, worker_lease
-from rendezvousd.core.rules.admit import DAEMON
+from rendezvousd.core.failures import peers, silence
+from rendezvousd.core.identity import programs
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import ending, readiness, recover, sealing, worker_lease
+from rendezvousd.core.membership.admit import DAEMON
+from rendezvousd.core.membership.node import Departure, Node, NodeUid
+from rendezvousd.core.membership.state import Ending, Seat
+from rendezvousd.core.rescue import rescue, shards
+from rendezvousd.core.round import Round
+from rendezvousd.core.scaling import growth
 
 
 class Assigned(Struct, frozen=True):
@@ -83,7 +89,12 @@ def next_decision(job: Job, now: float) -> Waiting:
     if job.running is None:
         due_at = ending.too_few_due_at(job)
         if due_at is None:
-            due_at = job.hold_until_at or job.work.retry_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
+            due_at = (
+                job.hold_until_at
+                or job.work.retry_at
+                or worker_lease.due_at(job)
+                or sealing.seal_due_at(job, shards.until_at(job))
+            )
         return _until(WaitReason.GATHERING, due_at, now)
     if silence.is_taken_over(job):
         return _until(WaitReason.GATHERING, job.silence.reconnects_until_at, now)

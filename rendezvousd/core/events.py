@@ -7,9 +7,9 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from rendezvousd.common.model import Progress
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.model import NodeReport, NodeUid
-from rendezvousd.core.silence import Pulse
+from rendezvousd.core.failures.silence_wait import Pulse
+from rendezvousd.core.membership.lease_math import Pace
+from rendezvousd.core.membership.node import NodeReport, NodeUid
 
 
 class NodeReported(Struct, frozen=True, gc=False):

@@ -22,7 +22,7 @@ from rendezvousd.common.model import (
     WENT_BACK,
 )
 from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_TIMEOUT, NCCL_TIMEOUT, NO_CONNECTION, STORE_TIMEOUT
-from rendezvousd.core.model import Failure
+from rendezvousd.core.membership.node import Failure
 
 # Linux numbers, as in signal(7). The core cannot ask the operating system, and nodes may run on another one.
 NAMES = {

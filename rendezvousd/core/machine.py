@@ -1,16 +1,19 @@
-"""How a job changes.
+"""How a job changes: `step` takes a job and an event, and returns the next job.
 
-First, an *event* changes only what it names. Then `settle` applies all rules in a fixed order, whatever the event was:
-expired waits, the root cause of a broken round, the end of the job, growth, sealing.
-
-The engine stores each new `Job`, and only then sends the desired states.
+First, the event changes only what it names. Then `settle` applies all rules in six phases, whatever the event was.
+The engine stores each new `Job`, and only then sends the desired states of assignment.py.
 """
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED
 from rendezvousd.common.model import Outcome
+from rendezvousd.core import on_report
+from rendezvousd.core.diagnosis import descriptions, hangs
+from rendezvousd.core.diagnosis.ring import ring_of
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -26,38 +29,30 @@ from rendezvousd.core.events import (
     StreamBroke,
     TimePassed,
 )
-from rendezvousd.core.model import Cause, CauseKind, Departure, Ending, Job, NodeReport
-from rendezvousd.core.rules import (
-    agreed_stop,
+from rendezvousd.core.failures import (
     bad_hosts,
     bad_numbers,
-    decisions,
-    ending,
-    growth,
-    hangs,
+    giving_up,
     health,
-    late_seats,
-    lost,
-    node_loss,
-    notifier,
-    pauses,
     peers,
     precedence,
-    programs,
-    recover,
-    report,
-    rescue,
-    resize,
     root_cause,
-    sealing,
     silence,
-    steering,
-    store_loss,
+    spares,
     unfit,
     verdicts,
-    worker_lease,
 )
+from rendezvousd.core.identity import differences, programs
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import ending, lost, node_loss, ranks, recover, sealing, seating, worker_lease
+from rendezvousd.core.membership.cause import Cause, CauseKind
+from rendezvousd.core.membership.node import Departure, Node, NodeReport
+from rendezvousd.core.membership.state import Ending
+from rendezvousd.core.rescue import partners, rescue, shards
+from rendezvousd.core.scaling import agreed_stop, decisions, growth, resize, steering
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.status import notifier
+from rendezvousd.core.store import store_loss
 
 DEFAULT_LIMITS = Limits()
 
@@ -67,7 +62,7 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
     before = job
     match event:
         case NodeReported():
-            return settle(_reported(job, event.report, limits, now), now, limits)
+            return settle(on_report.apply(job, event.report, limits, now), now, limits)
         case StreamBroke():
             job = node_loss.stream_broke(job, event, now)
         case NodeLost():
@@ -100,7 +95,7 @@ def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> t
 
     The rules read only the job, so one `settle` serves all reports that change no more than their own nodes.
     """
-    after = _reported(job, report, limits, now)
+    after = on_report.apply(job, report, limits, now)
     is_quiet = after.running is job.running and after.watermark is job.watermark and after.ending is job.ending
     if is_quiet and after.recovering is None and report.uid in after.nodes:
         return after, True
@@ -108,36 +103,116 @@ def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> t
 
 
 def settle(job: Job, now: float, limits: Limits) -> Job:
-    """Return the job after all rules were applied at `now`."""
+    """Apply all rules to the job at the instant `now`. The docstring of each phase says why it has its place."""
+    job = _update_members(job, limits, now)
+    job = _stop_round(job, limits, now)
+    job = _find_root_cause(job, now)
+    job = _end_job(job, limits, now)
+    job = _review_hosts(job, now)
+    job = _begin_round(job, now)
+    job = ending.let_go(job, now)
+    return settle(job, now, limits) if silence.is_over(job) else job  # one of the rules has ended the round
+
+
+def _update_members(job: Job, limits: Limits, now: float) -> Job:
+    """Phase 1: refuse nodes with another program, lose silent members of a broken round, and adopt a recovered round.
+
+    This comes first, because all later rules must see the true nodes and the true round.
+    """
     job = worker_lease.note_lease(job)
-    job = silence.settle(programs.settle(job, limits, now), limits, now)
-    job = _recover(job, limits, now)
+    job = programs.settle(job, limits, now)
+    job = silence.settle(job, limits, now)
+    return _recover(job, limits, now)
+
+
+def _stop_round(job: Job, limits: Limits, now: float) -> Job:
+    """Phase 2: break a round that hangs, advance its agreed stop and its rescue, and give up nodes that are overdue.
+
+    Each of these can end a membership, and phase 3 waits for the ends of all members.
+    """
     job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = notifier.settle(job)  # its loss may end a job that is being drained
     job = agreed_stop.advance(rescue.settle(job), limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
-    job = node_loss.give_up_dumping(node_loss.give_up_overdue(job, now), now)
-    job = agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
-    job = health.distrust(job, now)
+    job = node_loss.give_up_overdue(job, now)
+    job = spares.give_up_dumping(job, now)
+    return agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
+
+
+def _find_root_cause(job: Job, now: float) -> Job:
+    """Phase 3: once all members of a broken round have ended, fix its root cause and charge a restart if one is due.
+
+    The root cause decides whether the job fails and which nodes sit out, so it comes before phases 4 to 6.
+    """
+    job = health.distrust(job, now)  # a check that most nodes fail proves no fault
     job = bad_numbers.note_success(job, now)
     job = precedence.choose_root_cause(job, now)
     job = peers.settle(job, now)
     job = notifier.settle(job)  # a job that ends keeps its notifier
-    job = root_cause.fix_root_cause(job, now)
+    return root_cause.fix_root_cause(job, now)
+
+
+def _end_job(job: Job, limits: Limits, now: float) -> Job:
+    """Phase 4: end the job if all its workers have succeeded, or if it has lacked a round for too long.
+
+    Nodes that sit out return first if the job needs them. An ended job must begin no round, so this precedes phase 6.
+    """
     job = bad_hosts.end_pauses(job, now)
     job = programs.settle(job, limits, now)  # members may have gone
     job = ending.succeed(job, now)
     job = ending.note_short(job, now)
-    job = ending.fail_if_hopeless(job, now)
-    job = notifier.settle(unfit.settle(bad_hosts.settle(job, now), now))
+    return giving_up.fail_if_hopeless(job, now)
+
+
+def _review_hosts(job: Job, now: float) -> Job:
+    """Phase 5: confirm or clear suspected hosts, and choose a notifier on a sound one.
+
+    The end of the job in phase 4 is evidence about a host, and phase 6 prefers sound hosts for the seats.
+    """
+    job = bad_hosts.settle(job, now)
+    job = unfit.settle(job, now)
+    return notifier.settle(job)
+
+
+def _begin_round(job: Job, now: float) -> Job:
+    """Phase 6: break a running round whose size must change, and seal the next round if it waits for nothing.
+
+    This comes last, because every phase above can free a seat, bar a node or end a wait.
+    """
     job = growth.note_waiting(job, now)
     job = resize.settle(job, now)
     job = worker_lease.drop_expired(job, now)
     job = verdicts.end_pause(job, now)
     job = sealing.note_enough(job, now)
-    job = sealing.seal_if_due(job, now)
-    job = ending.let_go(job, now)
-    return settle(job, now, limits) if silence.is_over(job) else job  # one of the rules has ended the round
+    return _seal(job, now) if job.gathering and sealing.is_due(job, shards.until_at(job), now) else job
+
+
+def _seal(job: Job, now: float) -> Job:
+    """Seal the next round, and add to it what the other folders fix for a whole round."""
+    members, serving = seating.choose_members(job, sealing.ready(job), spares.suspects(job))
+    sealed = sealing.seal(job, members, serving, _notice(job, members, now), now)
+    assert sealed.round is not None
+    round_ = replace(
+        sealed.round,
+        scripts=programs.scripts(members),
+        alike_roles=programs.alike_roles(members),
+        ring=ring_of([(node.uid, node.paths) for node in members]),
+        pairing=partners.pair(job, members, sealed.round.number),
+    )
+    return descriptions.compare(replace(sealed, round=round_), members)
+
+
+def _notice(job: Job, members: list[Node], now: float) -> str:
+    """Return the warnings that all nodes print when the next round begins with these members, one on each line."""
+    notices = (
+        differences.continuation(job, now),
+        ranks.unmet_wishes(members, frozenset(node.uid for node in members if not node.member)),
+        differences.differences(members),
+        differences.repetition(job),
+        health.notice(job),
+        job.notice,
+    )
+    return "\n".join(filter(None, notices))
 
 
 def wakes_at(job: Job) -> float | None:
@@ -147,9 +222,9 @@ def wakes_at(job: Job) -> float | None:
         recover.due_at(job),
         agreed_stop.wakes_at(job),
         ending.too_few_due_at(job),
-        ending.apart_due_at(job),
+        giving_up.apart_due_at(job),
         resize.due_at(job),
-        sealing.seal_due_at(job),
+        sealing.seal_due_at(job, shards.until_at(job)),
         worker_lease.due_at(job),
         hangs.due_at(job),
         bad_hosts.due_at(job),
@@ -161,23 +236,6 @@ def wakes_at(job: Job) -> float | None:
         ending.forgettable_at(job),
     )
     return min((t for t in instants if t is not None), default=None)
-
-
-def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
-    job = silence.before_report(job, reported, limits, now)
-    job = report.apply(job, reported, limits, now)
-    job = ending.succeed_late(job, reported.uid, now)
-    job = decisions.adopt(job, reported, limits)
-    job = pauses.adopt(job, reported, now)
-    job = notifier.note_end(job, reported)
-    job = notifier.note(unfit.note(job, reported.uid, now), reported.uid)
-    if reported.work is not None and reported.work.late_seat is not None:
-        job = late_seats.charge(job, reported.uid, limits, now)
-    if reported.drain is None:
-        return job
-    gone = Departure(by=reported.name, reason=reported.drain.reason, exit_code=DRAINED)
-    job = agreed_stop.drain(job, reported.uid, gone, reported.drain.grace_s, limits, now)
-    return agreed_stop.break_if_held(job, reported.uid, now)
 
 
 def _remove(job: Job, event: NodeRemoved, limits: Limits, now: float) -> Job:
@@ -206,7 +264,7 @@ def _close(job: Job, event: CloseRequested, now: float) -> Job:
         exit_code=0 if event.success else DO_NOT_RUN_AGAIN,
         cause=Cause(kind=CauseKind.OPERATOR, at=now, text=text),
     )
-    return root_cause.conclude(job, ending_, now)
+    return ending.conclude(job, ending_, now)
 
 
 def _recover(job: Job, limits: Limits, now: float) -> Job:
@@ -221,5 +279,5 @@ def _recover(job: Job, limits: Limits, now: float) -> Job:
     # they explain the others.
     members = [node for uid in recovery.reports if (node := job.nodes.get(uid)) is not None]
     for node in sorted(members, key=lambda n: n.worker_group is None or not n.worker_group.failures):
-        job = report.reapply(job, node, now)
+        job = on_report.apply_again(job, node, now)
     return agreed_stop.resume(job, limits, now)

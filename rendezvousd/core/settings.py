@@ -19,7 +19,7 @@ class Timing(Struct, frozen=True, kw_only=True):
     # longer.
     heartbeat_s: float = 1.0
     # A node is silent after this many missing heartbeats. Five intervals survive a lost packet with its retransmission,
-    # and a garbage collection of some seconds. With any other value, the node is lost then (see rules.silence).
+    # and a garbage collection of some seconds. With any other value, the node is lost then (see failures.silence).
     lease_intervals: float = 5
     # Time that a node has to reconnect when its stream broke, plus 5 round trips. A reconnect takes milliseconds. A
     # killed launcher never returns, and its peers wait only for this.

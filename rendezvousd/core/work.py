@@ -1,4 +1,4 @@
-"""What a job would lose if its workers were stopped now, and what it has lost. See rules.work."""
+"""What a job would lose if its workers were stopped now, and what it has lost. See status.going_back."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
-from rendezvousd.core.memo import Memo
-from rendezvousd.core.streak import Streak
+from rendezvousd.core.failures.streak import Streak
+from rendezvousd.core.persistence.memo import Memo
 
 
 class Reached(Struct, frozen=True, order=True):
@@ -47,7 +47,7 @@ class Work(Struct, frozen=True, kw_only=True):
     world_sizes: tuple[int, int, bool] | None = None
     rescue: Rescue = Rescue()
     has_shards: bool = False  # of a model, in its memory
-    trainings: tuple[str, ...] = ()  # see rules.trainings
+    trainings: tuple[str, ...] = ()  # see rescue.trainings
     lineage: str = ""
     rescue_from: str = ""
     continues: bool = False  # the scheduler may have run its lineage before
@@ -96,7 +96,7 @@ class Change(Struct, frozen=True, kw_only=True):
 
 
 class SaveAnswers(Struct, frozen=True, kw_only=True):
-    """The sum of the `Work.unsaved` of one round. See rules.saves. The maps are sets of node uids."""
+    """The sum of the `Work.unsaved` of one round. See scaling.saves. The maps are sets of node uids."""
 
     round: int = 0
     answering: Map[str, None] = Map()
@@ -125,23 +125,23 @@ class JobWork(Struct, frozen=True, kw_only=True):
     has_shards: bool = False  # a node has reported some
     resize_cost: ResizeCost | None = None
     has_excused_slots: bool = False  # see `Recap.blames_slots`
-    rescue: RescuePlan | None = None  # the last one; see rules.rescue
-    rescued: Map[int, Rescued] = Map()  # by the number of the round; see rules.rescued
+    rescue: RescuePlan | None = None  # the last one; see rescue.rescue
+    rescued: Map[int, Rescued] = Map()  # by the number of the round; see rescue.rescued
     not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
     ended_round: int = 0  # as in Work
     late_round: int = 0  # the same
-    pauses: Pauses = NO_PAUSES  # see rules.pauses
-    checkpoints: Checkpoints = NO_CHECKPOINTS  # see rules.saves
+    pauses: Pauses = NO_PAUSES  # see failures.pauses
+    checkpoints: Checkpoints = NO_CHECKPOINTS  # see scaling.saves
     save_answers: SaveAnswers = SaveAnswers()
-    full_size: int = 0  # the nodes of a round that has lost some, until a round has as many again; see rules.growth
-    streak: Streak = Streak()  # see rules.verdicts
+    full_size: int = 0  # the nodes of a round that has lost some, until a round has as many again; see scaling.growth
+    streak: Streak = Streak()  # see failures.verdicts
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has
     retry_at: float | None = None  # the end of the pause before the next try of an outage
     replaced: str = ""  # uid of the member in whose place the next round tries a spare
     unfit_due_at: Map[str, float] = Map()  # by node uid: when an unfit node is judged next
     unfit_basis: tuple[bool, ...] = ()  # what those judgements depend on
-    notifier: str = ""  # its uid; see rules.notifier
+    notifier: str = ""  # its uid; see status.notifier
     notifier_flaws: tuple[int, ...] = ()  # when it was chosen; empty: it is gone
     end_reporter: str = ""  # uid of the notifier that reports that all nodes leave
-    decisions: Decisions = Decisions()  # see rules.decisions
+    decisions: Decisions = Decisions()  # see scaling.decisions
     has_learned_options: bool = False  # a node has returned those of an operator

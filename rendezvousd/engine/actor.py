@@ -22,20 +22,25 @@ from rendezvousd.common import aio
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 from rendezvousd.common.model import NO_ROUND, JobUid, Outcome, Progress
 from rendezvousd.core.assignment import active_round_uid
-from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
-from rendezvousd.core.explain import WaitsFor, waits_for
-from rendezvousd.core.history import JobEvent
-from rendezvousd.core.kv import shown
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.lookalikes import Lookalikes
+from rendezvousd.core.identity import restored
+from rendezvousd.core.identity.founding import found, superseding
+from rendezvousd.core.identity.instances import Instance, instance, runs_another, takes_up, why_it_waits
+from rendezvousd.core.identity.lookalikes import Lookalikes
+from rendezvousd.core.identity.users import taken
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step, step_in_crowd
-from rendezvousd.core.model import Job, NodeReport, NodeUid
-from rendezvousd.core.rules import decisions, recover, restored, slow_write, worker_lease
-from rendezvousd.core.rules.admit import Instance, found, instance, runs_another, superseding, takes_up, why_it_waits
+from rendezvousd.core.membership import recover, worker_lease
+from rendezvousd.core.membership.command import OTHER_COMMAND
+from rendezvousd.core.membership.lease_math import Pace
+from rendezvousd.core.membership.node import NodeReport, NodeUid
+from rendezvousd.core.persistence import slow_write
+from rendezvousd.core.scaling import decisions
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.core.users import taken
+from rendezvousd.core.status.explain import WaitsFor, waits_for
+from rendezvousd.core.status.history import JobEvent
+from rendezvousd.core.store.kv import shown
 from rendezvousd.engine.cordons import Cordons
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry

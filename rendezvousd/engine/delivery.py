@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 
 from rendezvousd.core.assignment import urgent
 from rendezvousd.core.events import Event, NodeReported
-from rendezvousd.core.explain import explain
-from rendezvousd.core.lease_math import Pace, pace
-from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.core.rules import worker_lease
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import worker_lease
+from rendezvousd.core.membership.lease_math import Pace, pace
+from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.status.explain import explain
 from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases, Stream
 
 # How long an explanation, which has a countdown, is used again (s).

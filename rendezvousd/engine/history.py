@@ -15,13 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, Resumed, Tally
-from rendezvousd.core import goodput
-from rendezvousd.core.avoidable import Costs
 from rendezvousd.core.events import Event, NodeReported
-from rendezvousd.core.findings import Findings, findings_of, with_findings
-from rendezvousd.core.goodput import Doing, Ledger, Spent
-from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
+from rendezvousd.core.persistence.findings import Findings, findings_of, with_findings
+from rendezvousd.core.status import goodput
+from rendezvousd.core.status.avoidable import Costs
+from rendezvousd.core.status.goodput import Doing, Ledger, Spent
+from rendezvousd.core.status.history import Activity, JobEvent, JobEventKind, activity, what_happened
 from rendezvousd.engine.timeline import Timeline
 
 EVENTS_MAX = 1000  # of one job

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Container, Mapping
 
 from rendezvousd.core.errors import NoRoom
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.model import Job
-from rendezvousd.core.rules.ending import forgettable_at, outcome_was_read_at
+from rendezvousd.core.membership.ending import forgettable_at, outcome_was_read_at
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.logging_setup import LineLimit
 

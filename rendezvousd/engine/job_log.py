@@ -6,9 +6,10 @@ import logging
 import re
 from collections.abc import Iterable
 
-from rendezvousd.core.history import JobEvent, JobEventKind
-from rendezvousd.core.model import Job, NodeReport
-from rendezvousd.core.rules.admit import overlap
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeReport
+from rendezvousd.core.membership.recover import overlap
+from rendezvousd.core.status.history import JobEvent, JobEventKind
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.logging_setup import LineLimit
 

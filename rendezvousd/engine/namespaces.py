@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from rendezvousd.common.model import JobUid
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 
 
 class Namespaces(Protocol):

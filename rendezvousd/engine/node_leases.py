@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from rendezvousd.common.model import Progress, Tally
-from rendezvousd.core.lease_math import Pace, grace_s
-from rendezvousd.core.model import NodeUid
+from rendezvousd.core.membership.lease_math import Pace, grace_s
+from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.settings import Timing
 
 TICK_S = 0.1

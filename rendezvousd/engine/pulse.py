@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.core.events import PulseTaken
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.model import Job
-from rendezvousd.core.rules import silence
-from rendezvousd.core.silence import Pulse, with_progress
+from rendezvousd.core.failures import silence
+from rendezvousd.core.failures.silence_wait import Pulse, with_progress
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.lease_math import Pace
 from rendezvousd.engine.node_leases import HEARD_HEARTBEATS, NodeLeases
 
 PULSES_A_HEARTBEAT = 4

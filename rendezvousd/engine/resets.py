@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 from rendezvousd.engine.node_leases import NodeLeases
 
 

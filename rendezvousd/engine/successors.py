@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from itertools import islice
 
-from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.core.rules.hand_over import may_succeed
+from rendezvousd.core.hosting.hand_over import may_succeed
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeUid
 
 COUNT = 3
 

@@ -11,8 +11,11 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Outcome, Resumed
-from rendezvousd.core.model import Cause, CauseKind, Job, Round
-from rendezvousd.core.rules import hangs, rescued
+from rendezvousd.core.diagnosis import hangs
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import Cause, CauseKind
+from rendezvousd.core.rescue import rescued
+from rendezvousd.core.round import Round
 
 POINTS_MAX = 600
 GAP_S = 0.5  # between two points at first; it doubles whenever there are too many

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from rendezvousd.common.text import first_few
-from rendezvousd.core.model import Job, NodeReport, NodeUid
-from rendezvousd.core.rules.admit import in_the_way, why_it_waits
+from rendezvousd.core.identity.instances import in_the_way, why_it_waits
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeReport, NodeUid
 from rendezvousd.engine.node_leases import Stream
 
 SHOWN_MAX = 3  # nodes that are named

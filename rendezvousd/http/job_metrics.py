@@ -9,9 +9,9 @@ from fnmatch import fnmatchcase
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from rendezvousd.common.vitals import KINDS
-from rendezvousd.core.history import Activity
-from rendezvousd.core.model import Job
-from rendezvousd.core.rules import alerts
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.job import Job
+from rendezvousd.core.status.history import Activity
 from rendezvousd.engine.actor import Engine
 
 JOBS_MAX = 200  # that have series in one reply

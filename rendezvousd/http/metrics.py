@@ -21,11 +21,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 import rendezvousd
 from rendezvousd.common.model import Outcome, Progress
 from rendezvousd.common.vitals import AT_RISK, KINDS
-from rendezvousd.core import goodput
-from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
-from rendezvousd.core.history import Activity, JobEventKind
-from rendezvousd.core.model import CauseKind, Job, OfferState
-from rendezvousd.core.rules import alerts
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.fitness import BUILT_IN, CONSEQUENCES
+from rendezvousd.core.membership.node import OfferState
+from rendezvousd.core.status import goodput
+from rendezvousd.core.status.history import Activity, JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate

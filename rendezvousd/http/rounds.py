@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from rendezvousd.core.errors import NoSuchJob
-from rendezvousd.core.model import CauseKind
+from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.timeline import RoundRecord, Timeline
 

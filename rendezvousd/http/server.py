@@ -20,8 +20,8 @@ from rendezvousd.common.explanations import not_yours
 from rendezvousd.common.hints import job_tag
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import Forbidden, NoSuchJob, NotLeader, Refusal
-from rendezvousd.core.model import Job
-from rendezvousd.core.users import Caller
+from rendezvousd.core.identity.users import Caller
+from rendezvousd.core.job import Job
 from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded

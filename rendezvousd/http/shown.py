@@ -15,10 +15,10 @@ from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
 from rendezvousd.common.text import headline, listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
-from rendezvousd.core.goodput import Spent
-from rendezvousd.core.history import JobEventKind, break_heading
-from rendezvousd.core.model import Job
-from rendezvousd.core.users import Caller
+from rendezvousd.core.identity.users import Caller
+from rendezvousd.core.job import Job
+from rendezvousd.core.status.goodput import Spent
+from rendezvousd.core.status.history import JobEventKind, break_heading
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.history import History, Recorded
 from rendezvousd.http import rounds

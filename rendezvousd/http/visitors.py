@@ -6,7 +6,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from rendezvousd.config.load import is_local
-from rendezvousd.core.users import TRUSTED, Caller
+from rendezvousd.core.identity.users import TRUSTED, Caller
 from rendezvousd.rpc.callers import Callers
 
 CALLER = "caller"  # missing if a token or --insecure decides

@@ -22,7 +22,7 @@ from rendezvousd.common.hints import Hint
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.tls_files import ca_warning
 from rendezvousd.config.load import ConfigError, EtcdOptions
-from rendezvousd.core.lease_math import leader_overlap_s
+from rendezvousd.core.membership.lease_math import leader_overlap_s
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from rendezvousd.leader.arbiter import STORES, Storage
 from rendezvousd.leader.election import Election, Term, takeover_s

@@ -25,11 +25,11 @@ from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
-from rendezvousd.core import goodput
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.goodput import Doing, Ledger
-from rendezvousd.core.history import Activity, JobEvent
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
+from rendezvousd.core.status import goodput
+from rendezvousd.core.status.goodput import Doing, Ledger
+from rendezvousd.core.status.history import Activity, JobEvent
 from rendezvousd.engine.history import History, JobHistory, Recorded
 from rendezvousd.leader import timeline_records
 from rendezvousd.leader.timeline_records import STATE, Versioned
@@ -44,7 +44,7 @@ CHUNK = 32  # events in a record; the last one is written again with each event
 # Numbers that are left out after a failover. Events that were lost have had some of them, and a reader that has seen
 # those events resumes after them.
 SKIPPED = 1000
-VERSION = (1, 5)  # major and minor, by the rules of core/records.py
+VERSION = (1, 5)  # major and minor, by the rules of core/persistence/records.py
 
 Events: TypeAlias = list[tuple[int, float, JobEvent]]  # number, unix time, event
 

@@ -6,7 +6,7 @@ import zlib
 from typing import Any
 
 from rendezvousd.common.text import cut, headline
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.http import rounds, shown

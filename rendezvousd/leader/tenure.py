@@ -21,12 +21,14 @@ from rendezvousd.common.addresses import split_endpoint
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
 from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import Config
-from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import NodeLost
-from rendezvousd.core.model import Job, Node, NodeUid
-from rendezvousd.core.records import RecordError
-from rendezvousd.core.rules import hand_over, silence
+from rendezvousd.core.failures import silence
+from rendezvousd.core.hosting import hand_over
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import Node, NodeUid
+from rendezvousd.core.persistence import record_reader, record_writer
+from rendezvousd.core.persistence.records import RecordError
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import HEARD_HEARTBEATS, NodeLease

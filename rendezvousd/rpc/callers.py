@@ -11,7 +11,7 @@ from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.tcp_sockets import ESTABLISHED, ROOT, End, TcpSocket, connection, end, tcp_sockets
 from rendezvousd.common.text_files import read_or_empty
 from rendezvousd.config.options import Address
-from rendezvousd.core.users import NOBODY, Caller
+from rendezvousd.core.identity.users import NOBODY, Caller
 
 BLIND = "the kernel does not show the users of connections, so each user of this machine can read and control all jobs"
 UNMAPPED = "all users outside this user namespace have one uid, so they can read and control each other's jobs"

@@ -47,11 +47,19 @@ from rendezvousd.common.vitals import (
     Stall,
     Vitals,
 )
-from rendezvousd.core import model
 from rendezvousd.core.errors import BadRequest
-from rendezvousd.core.lease_math import LEASE_MAX_S
-from rendezvousd.core.memo import from_memo
-from rendezvousd.core.model import Failure
+from rendezvousd.core.membership.lease_math import LEASE_MAX_S
+from rendezvousd.core.membership.node import (
+    NO_PROMISE,
+    Assignment,
+    Drain,
+    Failure,
+    NodeReport,
+    NodeUid,
+    Offer,
+    WorkerGroupStatus,
+)
+from rendezvousd.core.persistence.memo import from_memo
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.work import Reached, Work
 from rendezvousd.rpc.bounds import (
@@ -110,15 +118,13 @@ _FOR_PEOPLE = frozenset(("startup", "progress"))
 _IDLE = Work()
 
 
-def read_report(
-    state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "", token: str = ""
-) -> model.NodeReport:
+def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "", token: str = "") -> NodeReport:
     """Return the node's report, with texts cut to their limits. `host`: the address that the node connects from.
     `token`: the name of its token. Raises BadRequest if a value is invalid."""
     uid, name, submission, outcome_seen = state.node_uid, state.node_name, state.submission, state.outcome_seen
     _check_report(state, limits, f"{name}{submission}{outcome_seen}")
-    return model.NodeReport(
-        uid=model.NodeUid(uid),
+    return NodeReport(
+        uid=NodeUid(uid),
         name=name or uid[:8],
         job_spec=specs.job,
         spec=specs.node,
@@ -141,7 +147,7 @@ def read_report(
         offer=_offer(state.offer) if state.HasField("offer") else None,
         leaving=cut(state.leaving.reason, limits.name_bytes, one_line=True) if state.HasField("leaving") else None,
         drain=_drain(state.drain, limits) if state.HasField("drain") else None,
-        promise=_promise(state.stop_promise, limits) if state.HasField("stop_promise") else model.NO_PROMISE,
+        promise=_promise(state.stop_promise, limits) if state.HasField("stop_promise") else NO_PROMISE,
         reached=_peer_replies(state.peers) if state.HasField("peers") else None,
         work=_work(state.work) if state.HasField("work") else None,
         health=_health(state.health) if state.HasField("health") else None,
@@ -193,9 +199,9 @@ def _paths(it: pb.Paths) -> bytes:
     return data
 
 
-def _drain(drain: pb.Drain, limits: Limits) -> model.Drain:
+def _drain(drain: pb.Drain, limits: Limits) -> Drain:
     reason = cut(drain.reason, limits.name_bytes, one_line=True)
-    return model.Drain(reason, min(drain.grace_ms / 1000, DURATION_MAX_S))
+    return Drain(reason, min(drain.grace_ms / 1000, DURATION_MAX_S))
 
 
 def _promise(promise: pb.StopPromise, limits: Limits) -> StopPromise:
@@ -203,10 +209,10 @@ def _promise(promise: pb.StopPromise, limits: Limits) -> StopPromise:
     return StopPromise(promise.call, cut(promise.refusal, limits.name_bytes, one_line=True))
 
 
-def _worker_group(worker_group: pb.WorkerGroupStatus, limits: Limits) -> model.WorkerGroupStatus:
+def _worker_group(worker_group: pb.WorkerGroupStatus, limits: Limits) -> WorkerGroupStatus:
     assigned, failures = worker_group.assignment, worker_group.failures
     check_number("worker_group.alive", worker_group.alive, PIDS_MAX)
-    return model.WorkerGroupStatus(
+    return WorkerGroupStatus(
         round_uid=RoundUid(assigned.round_uid),
         round=assigned.round,
         phase=choice("worker_group.phase", PHASES, worker_group.phase),
@@ -219,8 +225,8 @@ def _worker_group(worker_group: pb.WorkerGroupStatus, limits: Limits) -> model.W
     )
 
 
-def _assignment(assigned: pb.Assigned, limits: Limits) -> model.Assignment:
-    found = model.Assignment(
+def _assignment(assigned: pb.Assigned, limits: Limits) -> Assignment:
+    found = Assignment(
         group_rank=assigned.group_rank,
         group_size=assigned.group_size,
         first_rank=assigned.first_rank,
@@ -310,8 +316,8 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
     )
 
 
-def _offer(offer: pb.Offer) -> model.Offer:
-    found = model.Offer(
+def _offer(offer: pb.Offer) -> Offer:
+    found = Offer(
         offer_id=offer.offer_id,
         after=RoundUid(offer.after_round_uid),
         address=offer.address,

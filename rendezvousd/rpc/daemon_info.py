@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import rendezvousd
-from rendezvousd.core.hosting import STANDING, Hosting
+from rendezvousd.core.hosting.served_job import STANDING, Hosting
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.rpc.status import Context

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from rendezvousd.common import aio
 from rendezvousd.core.errors import LimitExceeded, NotStored, Refusal, StillLearning
-from rendezvousd.core.kv import shown
-from rendezvousd.core.kv_journal import Batch, Journal
+from rendezvousd.core.store.kv import shown
+from rendezvousd.core.store.kv_journal import Batch, Journal
 from rendezvousd.rpc.waiters import Waiters
 
 log = logging.getLogger(__name__)

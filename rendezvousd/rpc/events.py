@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from rendezvousd.core.errors import LimitExceeded, NotLeader
-from rendezvousd.core.history import Activity, JobEventKind
+from rendezvousd.core.status.history import Activity, JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate

@@ -16,13 +16,13 @@ import grpc
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
-from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
-from rendezvousd.core.hosting import LEFTOVER, OTHER_USER, STANDING, Hosting
-from rendezvousd.core.model import NodeReport, NodeUid
-from rendezvousd.core.rules.admit import Instance, instance
+from rendezvousd.core.hosting.served_job import LEFTOVER, OTHER_USER, STANDING, Hosting
+from rendezvousd.core.identity.instances import Instance, instance
+from rendezvousd.core.identity.users import is_member, taken
+from rendezvousd.core.membership.command import OTHER_COMMAND
+from rendezvousd.core.membership.node import NodeReport, NodeUid
 from rendezvousd.core.settings import Limits
-from rendezvousd.core.users import is_member, taken
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.job_log import describe
 from rendezvousd.engine.leader_gate import LeaderGate

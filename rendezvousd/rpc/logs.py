@@ -14,8 +14,9 @@ from typing import TypeAlias
 
 from rendezvousd.common.explanations import not_yours
 from rendezvousd.core.errors import BadRequest, Forbidden
-from rendezvousd.core.history import JobEventKind
-from rendezvousd.core.model import Job, Node
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import Node
+from rendezvousd.core.status.history import JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate

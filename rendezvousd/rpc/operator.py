@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
-from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.core.rules import decisions
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.scaling import decisions
 from rendezvousd.engine.accounts import LISTED_MAX
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate

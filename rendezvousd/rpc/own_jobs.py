@@ -13,8 +13,8 @@ import grpc
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.common.explanations import About, not_yours
 from rendezvousd.core.errors import Forbidden, NotServed
-from rendezvousd.core.model import Job
-from rendezvousd.core.users import NOBODY, TRUSTED, Caller
+from rendezvousd.core.identity.users import NOBODY, TRUSTED, Caller
+from rendezvousd.core.job import Job
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.callers import Callers

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from rendezvousd.common.calls import PROFILE_MAX_S, PROFILE_REPLY_S
 from rendezvousd.core.errors import BadRequest, NotRunning
-from rendezvousd.core.model import Seat
+from rendezvousd.core.membership.state import Seat
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import JoinStream

@@ -14,14 +14,16 @@ from rendezvousd.common.explanations import About
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.partners import Peer
 from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state, hang_check, waits_like_all
-from rendezvousd.core.command import OTHER_COMMAND
-from rendezvousd.core.explain import about, about_spare, cause_at, explain_offer, explain_spare
-from rendezvousd.core.hosting import STANDING, Hosting
-from rendezvousd.core.model import Job, Node, NodeUid
-from rendezvousd.core.ring import neighbours
-from rendezvousd.core.rules import agreed_stop, lost
-from rendezvousd.core.rules.admit import about_wait, why_it_waits
-from rendezvousd.core.rules.partners import of_node, staying
+from rendezvousd.core.diagnosis.ring import neighbours
+from rendezvousd.core.hosting.served_job import STANDING, Hosting
+from rendezvousd.core.identity.instances import about_wait, why_it_waits
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.command import OTHER_COMMAND
+from rendezvousd.core.membership.node import Node, NodeUid
+from rendezvousd.core.rescue.partners import of_node, staying
+from rendezvousd.core.scaling import agreed_stop
+from rendezvousd.core.status.explain import about, about_spare, cause_at, explain_offer, explain_spare
+from rendezvousd.core.store import store_loss
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.waiting import Waiter
@@ -182,7 +184,7 @@ class Renderer:
         add_verdict(message, job)
         memo = _take_memo(message, last, now) if job_entry.is_large else None
         add_hosts(message, job, now)
-        if kept_s := lost.store_kept_s(job, self.hosting, is_shared=self.engine.shared is not None):
+        if kept_s := store_loss.store_kept_s(job, self.hosting, is_shared=self.engine.shared is not None):
             message.work.store_kept_ms = int(min(kept_s * 1000, NO_LIMIT_MS))
         add_alerts(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))

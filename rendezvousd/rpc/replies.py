@@ -11,12 +11,21 @@ from rendezvousd.common.checkpoints import NO_CHECKPOINTS
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.common.pauses import NO_PAUSES
-from rendezvousd.core import model, readiness
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting, link
-from rendezvousd.core.explain import getting_ready
-from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import alerts, awaited, notifier, peers, programs, saves, verdicts
-from rendezvousd.core.rules.work import went_back
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.failures import peers, verdicts
+from rendezvousd.core.identity import programs
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import readiness
+from rendezvousd.core.membership.cause import Cause, CauseKind
+from rendezvousd.core.membership.node import Departure, Failure
+from rendezvousd.core.membership.state import Ending, Seat
+from rendezvousd.core.rescue import shards
+from rendezvousd.core.round import Round
+from rendezvousd.core.scaling import saves
+from rendezvousd.core.status import notifier
+from rendezvousd.core.status.explain import getting_ready
+from rendezvousd.core.status.going_back import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, checkpoints_pb, decisions_pb, pauses_pb
 
@@ -29,7 +38,7 @@ def watermark_pb(watermark: JobWatermark, job_uid: str) -> pb.JobWatermark:
     return pb.JobWatermark(**asdict(watermark) | {"job_uid": job_uid})
 
 
-def cause_pb(cause: model.Cause, *, final: bool) -> pb.BreakCause:
+def cause_pb(cause: Cause, *, final: bool) -> pb.BreakCause:
     kind = CAUSES[cause.kind]
     message = pb.BreakCause(kind=kind, node_uid=cause.uid, node_name=cause.name, text=cause.line, final=final)
     if cause.failure is not None:
@@ -37,7 +46,7 @@ def cause_pb(cause: model.Cause, *, final: bool) -> pb.BreakCause:
     return message
 
 
-def last_cause_pb(job: model.Job) -> pb.BreakCause | None:
+def last_cause_pb(job: Job) -> pb.BreakCause | None:
     """Return why the last broken round broke. None if no round has broken."""
     if job.round is not None and job.round.cause is not None:
         return cause_pb(job.round.cause, final=job.round.final)
@@ -89,7 +98,7 @@ def waiting_pb(waiting: Waiting) -> pb.Waiting:
     return pb.Waiting(reason=WAIT_NUMBERS[waiting.reason], left_ms=left_ms)
 
 
-def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Assigned:
+def _round_pb(round_: Round, max_restarts: int, generation: str) -> pb.Assigned:
     """Return the part of an assignment that all members share."""
     return pb.Assigned(
         round=round_.number,
@@ -112,7 +121,7 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
     )
 
 
-def set_seat(assigned: pb.Assigned, round_: model.Round, seat: model.Seat) -> None:
+def set_seat(assigned: pb.Assigned, round_: Round, seat: Seat) -> None:
     """Set the fields of an assignment that differ between members."""
     assigned.group_rank, assigned.first_rank, assigned.slots = seat.group_rank, seat.first_rank, seat.slots
     assigned.role_first_rank, assigned.role_world_size = seat.role_first_rank, seat.role_world_size
@@ -121,7 +130,7 @@ def set_seat(assigned: pb.Assigned, round_: model.Round, seat: model.Seat) -> No
     assigned.service = seat.role if is_service else ""
 
 
-def add_work(message: pb.DesiredState, job: model.Job) -> None:
+def add_work(message: pb.DesiredState, job: Job) -> None:
     """Add what all nodes must know of the job's work."""
     if job.work.change is not None:
         message.work.asks = True
@@ -147,7 +156,7 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.trainings.extend(job.trainings)
 
 
-def add_unity(message: pb.DesiredState, job: model.Job) -> None:
+def add_unity(message: pb.DesiredState, job: Job) -> None:
     """Add what nodes need to run one program in one round."""
     if job.work.late_round:
         message.work.late_round = job.work.late_round
@@ -157,7 +166,7 @@ def add_unity(message: pb.DesiredState, job: model.Job) -> None:
         message.work.link.MergeFromString(paths)
 
 
-def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
+def add_verdict(message: pb.DesiredState, job: Job) -> None:
     """Add what nodes keep for the next daemon."""
     if job.work.decisions.number:
         message.work.decisions.CopyFrom(decisions_pb(job.work.decisions))
@@ -169,14 +178,14 @@ def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job))))
 
 
-def add_hosts(message: pb.DesiredState, job: model.Job, now: float) -> None:
-    if awaited.lacks_nodes(job):
+def add_hosts(message: pb.DesiredState, job: Job, now: float) -> None:
+    if shards.lacks_nodes(job):
         message.work.lacks_nodes = True
     if (hosts := notifier.for_nodes(job, now)) != Hosts():
         message.work.hosts.CopyFrom(pb.Hosts(**to_builtins(hosts)))
 
 
-def add_alerts(message: pb.DesiredState, job: model.Job) -> None:
+def add_alerts(message: pb.DesiredState, job: Job) -> None:
     """Add the job's alerts, and what nodes must know to raise or to heal one."""
     if job.vitals.alerts:
         message.work.alerts.extend(alerts_pb(alerts.to_print(job)))
@@ -188,7 +197,7 @@ def add_alerts(message: pb.DesiredState, job: model.Job) -> None:
         message.work.awaited_services = text
 
 
-def add_check(message: pb.DesiredState, job: model.Job) -> None:
+def add_check(message: pb.DesiredState, job: Job) -> None:
     """Add the job's check to a message, if it has one."""
     if (wanted := peers.wanted(job)) is not None:
         nodes, offers = wanted

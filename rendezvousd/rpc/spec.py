@@ -12,10 +12,11 @@ from rendezvousd.common.model import OnDaemonLoss
 from rendezvousd.common.services import Need, as_service, checked_needs
 from rendezvousd.common.text import one_line
 from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
-from rendezvousd.core import model
-from rendezvousd.core.command import Command
 from rendezvousd.core.errors import BadRequest
-from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
+from rendezvousd.core.membership.command import Command
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
+from rendezvousd.core.membership.node import NodeSpec
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.bounds import COUNT_MAX, DURATION_MAX_S, SLOTS_MAX, check_name, check_number, choice
 from rendezvousd.rpc.version_skew import VERSION_MAX, check_options, check_release
@@ -44,8 +45,8 @@ SHARED_BYTES = 1024  # a longer Spec is not cached
 class Specs(Struct, frozen=True):
     """The options of a node, from the first message of its stream."""
 
-    job: model.JobSpec
-    node: model.NodeSpec
+    job: JobSpec
+    node: NodeSpec
     entry: str = ""  # digest of the script and its arguments; empty: unknown
     host: str = ""  # the host's own name; empty: unknown
     unfit: str = ""  # why no job with these options may begin on this daemon
@@ -104,7 +105,7 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
         of_job.ClearField(name)
     of_job.DiscardUnknownFields()
     job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
-    node = model.NodeSpec(slots=spec.slots, role=spec.role, stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S))
+    node = NodeSpec(slots=spec.slots, role=spec.role, stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S))
     needs = _needs(spec)
     if spec.service:
         node = replace(node, role=spec.service, is_service=True)
@@ -142,7 +143,7 @@ def _command(spec: pb.Spec) -> Command | None:
 
 
 @functools.lru_cache(maxsize=64)
-def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> tuple[model.JobSpec, str]:
+def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> tuple[JobSpec, str]:
     """Return the job's options in a serialised Spec, and why they are unfit. Its nodes share the result, which saves
     time and memory. Raises BadRequest."""
     spec = pb.Spec.FromString(data)
@@ -163,7 +164,7 @@ def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) ->
             timing = timing_with_worker_lease(timing, takeover_s)
         elif timing.lease_s <= worker_lease_min_s(timing, takeover_s):
             unfit.append(_lease_too_short(timing, takeover_s))
-    job = model.JobSpec(
+    job = JobSpec(
         min_nodes=spec.min_nodes,
         max_nodes=spec.max_nodes,
         max_restarts=spec.max_restarts,
@@ -178,7 +179,7 @@ def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) ->
     return job, "; ".join(unfit)
 
 
-def check_shape(spec: model.JobSpec) -> None:
+def check_shape(spec: JobSpec) -> None:
     """Raises BadRequest if no round could have one of the job's sizes."""
     sizes = {"min_nodes": spec.min_nodes, "max_nodes": spec.max_nodes, "target_nodes": spec.target_nodes}
     for name, size in sizes.items():

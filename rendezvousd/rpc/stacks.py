@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.core.diagnosis import hangs
 from rendezvousd.core.errors import NotRunning
 from rendezvousd.core.events import StacksRequested
-from rendezvousd.core.model import Job, Round, Seat
-from rendezvousd.core.rules import hangs
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.round import Round
 from rendezvousd.engine.actor import Engine
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import evidence_pb

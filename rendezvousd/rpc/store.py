@@ -32,8 +32,8 @@ from rendezvousd.core.errors import (
     WaitTimedOut,
 )
 from rendezvousd.core.events import StoreFilled, StoreFoundEmpty
-from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
-from rendezvousd.core.rules import store_loss
+from rendezvousd.core.store import store_loss
+from rendezvousd.core.store.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.store_writes import StoreWrites

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from rendezvousd.backends.base import Stores
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import BadRequest, NoRoom, StoreLost
-from rendezvousd.core.kv import ITEM_BYTES, KvLimits
-from rendezvousd.core.kv_journal import WRITES
+from rendezvousd.core.store.kv import ITEM_BYTES, KvLimits
+from rendezvousd.core.store.kv_journal import WRITES
 
 log = logging.getLogger(__name__)
 

@@ -20,9 +20,20 @@ from msgspec.structs import asdict, replace
 
 from rendezvousd.common.model import Progress, WorkerGroupPhase
 from rendezvousd.common.vitals import Description
-from rendezvousd.core import avoidable, shape
 from rendezvousd.core.assignment import next_decision
-from rendezvousd.core.explain import (
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.diagnosis.stragglers import Straggler, straggler
+from rendezvousd.core.failures import recurring, verdicts
+from rendezvousd.core.identity.users import TRUSTED, Caller
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import shape
+from rendezvousd.core.membership.node import Node, NodeUid, OfferState
+from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.rescue import trainings
+from rendezvousd.core.round import Round
+from rendezvousd.core.scaling import growth, saves
+from rendezvousd.core.status import avoidable
+from rendezvousd.core.status.explain import (
     WaitsFor,
     about_for_operator,
     busy_node,
@@ -32,11 +43,7 @@ from rendezvousd.core.explain import (
     growth_needs,
     waits_for,
 )
-from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Round, Seat
-from rendezvousd.core.oddities import oddities
-from rendezvousd.core.progress import Straggler, straggler
-from rendezvousd.core.rules import alerts, growth, recurring, saves, trainings, verdicts
-from rendezvousd.core.users import TRUSTED, Caller
+from rendezvousd.core.status.oddities import oddities
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry

@@ -11,9 +11,9 @@ from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.events import NodeReported
+from rendezvousd.core.identity.founding import found
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import JobSpec
-from rendezvousd.core.rules.admit import found
+from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.bench import scale
 from tests.bench.attendee import Attendee, attending, until

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, RoundUid
 from rendezvousd.core.events import NodeLost, NodeReported
+from rendezvousd.core.identity.founding import found
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import JobSpec, NodeReport, NodeSpec, NodeUid, Offer
-from rendezvousd.core.rules.admit import found
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeReport, NodeSpec, NodeUid, Offer
 from rendezvousd.core.settings import Limits
 from tests.bench.harness import BenchFailed, command_path, scenario
 from tests.bench.report import Case

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 import msgspec
 
-from rendezvousd.core import records
+from rendezvousd.core.persistence import records
 from rendezvousd.leader import kept_history, timeline_records
 
 LAST_WORDS = [timeline_records.LastWords] if timeline_records.VERSION > (1, 0) else []

@@ -12,7 +12,8 @@ from google.protobuf.json_format import ParseDict
 from rendezvousd.backends import etcd as backends
 from rendezvousd.backends.etcd import EtcdBackend, to_delete, to_put
 from rendezvousd.common import aio
-from rendezvousd.core.model import CauseKind, MembershipEnd
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2

@@ -23,24 +23,22 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.services import Need
 from rendezvousd.core.assignment import Assigned, DesiredState
-from rendezvousd.core.command import Command
-from rendezvousd.core.model import (
+from rendezvousd.core.membership.command import Command
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import (
     NO_PROMISE,
     Assignment,
     Departure,
     Drain,
-    Ending,
     Failure,
-    JobSpec,
     NodeReport,
     NodeSpec,
     NodeUid,
     Offer,
-    Round,
-    Seat,
-    StopPlan,
     WorkerGroupStatus,
 )
+from rendezvousd.core.membership.state import Ending, Seat
+from rendezvousd.core.round import Round, StopPlan
 from rendezvousd.core.work import Work
 
 LIVE = (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING)

@@ -59,26 +59,20 @@ from rendezvousd.common.model import (
     RoundUid,
     WorkerGroupPhase,
 )
-from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
-from rendezvousd.core.command import was_run
 from rendezvousd.core.events import Event, NodeRemoved, NodeReported, OptionsChanged, TimePassed
-from rendezvousd.core.explain import explain
-from rendezvousd.core.health import BUILT_IN
-from rendezvousd.core.ledger import PASSING_NAN, Kind
+from rendezvousd.core.failures.ledger import PASSING_NAN, Kind
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step, wakes_at
-from rendezvousd.core.model import (
-    CauseKind,
-    Job,
-    Node,
-    NodeCounts,
-    NodeReport,
-    NodeUid,
-    OfferState,
-    Round,
-    Seat,
-    SitOut,
-)
+from rendezvousd.core.membership import shape
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.command import was_run
+from rendezvousd.core.membership.fitness import BUILT_IN
+from rendezvousd.core.membership.host import SitOut
+from rendezvousd.core.membership.node import Node, NodeReport, NodeUid, OfferState
+from rendezvousd.core.membership.state import NodeCounts, Seat
+from rendezvousd.core.round import Round
+from rendezvousd.core.status.explain import explain
 from tests.support.report_records import Evidence, ReportRecords, RoundRecord
 
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from rendezvousd.common.model import Grow, JobUid, WorkerGroupPhase
 from rendezvousd.common.services import Need
 from rendezvousd.core.assignment import DesiredState, active_round_uid, desired_state, hang_check
-from rendezvousd.core.command import Command
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -24,11 +23,17 @@ from rendezvousd.core.events import (
     StreamBroke,
     TimePassed,
 )
-from rendezvousd.core.explain import explain
+from rendezvousd.core.identity.founding import found, superseding
+from rendezvousd.core.identity.instances import Instance, in_the_way, instance, why_it_waits
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step, wakes_at
-from rendezvousd.core.model import Ending, Failure, Job, JobSpec, NodeReport, NodeSpec, NodeUid, Round
-from rendezvousd.core.rules.admit import Instance, found, in_the_way, instance, superseding, why_it_waits
+from rendezvousd.core.membership.command import Command
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import Failure, NodeReport, NodeSpec, NodeUid
+from rendezvousd.core.membership.state import Ending
+from rendezvousd.core.round import Round
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.status.explain import explain
 from tests.support.fake_node import LIVE, DaemonMessage, FakeNode
 from tests.support.invariants import InvariantChecker
 

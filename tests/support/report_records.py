@@ -23,7 +23,11 @@ from rendezvousd.core.events import (
     StreamBroke,
     TimePassed,
 )
-from rendezvousd.core.model import LONG_AGO_S, CauseKind, Job, JobSpec, NodeReport, NodeUid, Seat
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import LONG_AGO_S, CauseKind
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeReport, NodeUid
+from rendezvousd.core.membership.state import Seat
 
 ENDS = (
     WorkerGroupPhase.SUCCEEDED,

@@ -16,9 +16,9 @@ A worker dies, file by file:
 
 1. `bare/spawner.py` reaps the worker, `agent/round_facts.py` records the failure, and `connection/session.py` sends
    the report.
-2. `rendezvousd/engine/actor.py` passes it to the daemon's core, where `core/rules/root_cause.py` breaks the round.
-   `core/rules/ruling.py` decides its cost.
-3. Each node stops its workers, and offers a new bootstrap store. `core/rules/sealing.py` fixes the nodes and ranks of
-   the next round.
+2. `rendezvousd/engine/actor.py` passes it to the daemon's core, where `core/membership/breaking.py` breaks the
+   round. `core/failures/ruling.py` decides its cost.
+3. Each node stops its workers, and offers a new bootstrap store. `core/membership/sealing.py` fixes the nodes and
+   ranks of the next round.
 4. `bare/zygote.py` forks the new workers.
 """

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from rdzv.rescue.worker.stores.slots.faults import FaultHistory
 from rdzv.rescue.worker.stores.slots.pace import PROBATION_S, SLOTS, paying_interval_s
-from rendezvousd.core.silence import OVERDUE_STEPS, WAIT_MAX_S
+from rendezvousd.core.failures.silence_wait import OVERDUE_STEPS, WAIT_MAX_S
 from tests.bench.month import measured
 from tests.bench.month.schedule import UNEXPECTED, Kind
 

@@ -13,7 +13,9 @@ from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import JobWatermark, RoundUid, WorkerGroupPhase
 from rendezvousd.core.assignment import DesiredState, desired_state
-from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from rendezvousd.common.model import Grow, OnDaemonLoss, WorkerGroupPhase
-from rendezvousd.core.model import Drain, Failure
+from rendezvousd.core.membership.node import Drain, Failure
 from tests.support.fake_node import LIVE
 from tests.support.job_sim import FakeNode, JobSim
 

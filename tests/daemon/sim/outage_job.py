@@ -17,11 +17,12 @@ from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection import convert
 from rendezvousd.common.model import NO_RETRY, Outcome
 from rendezvousd.common.verdicts import Resume
-from rendezvousd.core import assignment, history, machine
+from rendezvousd.core import assignment, machine
 from rendezvousd.core.events import NodeLost, NodeReported, TimePassed
-from rendezvousd.core.explain import explain
-from rendezvousd.core.rules.admit import found
+from rendezvousd.core.identity.founding import found
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.status import history
+from rendezvousd.core.status.explain import explain
 from rendezvousd.rpc import replies
 from rendezvousd.rpc.convert import read_report
 from rendezvousd.rpc.spec import read_spec

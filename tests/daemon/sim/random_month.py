@@ -16,10 +16,13 @@ from rendezvousd.common.hosts import DAY_S
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.core import machine
-from rendezvousd.core.counts import recompute
 from rendezvousd.core.events import TimePassed
-from rendezvousd.core.model import Failure, Job, MembershipEnd, Node, NodeSpec, Offer, WorkerGroupStatus
-from rendezvousd.core.rules import report, root_cause
+from rendezvousd.core.failures import root_cause
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import member_ends
+from rendezvousd.core.membership.counts import recompute
+from rendezvousd.core.membership.node import Failure, Node, NodeSpec, Offer, WorkerGroupStatus
+from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.work import Work
 from tests.support.job_sim import job_spec
 
@@ -81,7 +84,7 @@ class RandomMonth:
         running = job.running
         group = WorkerGroupStatus(round_uid=running.uid, round=running.number, phase=WorkerGroupPhase.FAILED)
         node = replace(job.nodes[name], worker_group=group, work=Work(recap=Recap(step=int(self._now))))
-        cause = report.worker_failed(node, self._chance.choice(self._failures), self._now)
+        cause = member_ends.worker_failed(node, self._chance.choice(self._failures), self._now)
         ends = Map(dict.fromkeys(running.index, MembershipEnd.STOPPED))
         broken = replace(running, causes=(cause,), broken_at=self._now, ends=ends)
         self.job = root_cause.fix_root_cause(replace(job, round=broken, nodes=job.nodes.set(name, node)), self._now)

@@ -9,7 +9,8 @@ import pytest
 
 from rendezvousd.common.model import OnDaemonLoss, Rescue, RescueState, WorkerGroupPhase
 from rendezvousd.core.events import RestartRequested
-from rendezvousd.core.model import JobSpec, WorkerGroupStatus
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import WorkerGroupStatus
 from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX

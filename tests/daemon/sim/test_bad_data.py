@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.app import job_notices
-from rendezvousd.core.findings import findings_of, with_findings
-from rendezvousd.core.rules import recurring
+from rendezvousd.core.failures import recurring
+from rendezvousd.core.persistence.findings import findings_of, with_findings
 from rendezvousd.core.work import JobWork
 from rendezvousd.engine.history import History
 from tests.daemon.sim.outage_job import OutageJob

@@ -4,7 +4,7 @@ import pytest
 
 from rdzv.node.agent import facts, orders
 from rendezvousd.common.hosts import DAY_S
-from rendezvousd.core.oddities import oddities
+from rendezvousd.core.status.oddities import oddities
 from tests.daemon.sim.outage_job import KILL, SEGFAULT, STALE, OutageJob
 from tests.daemon.sim.random_month import RandomMonth
 from tests.daemon.sim.scheduled_month import ScheduledMonth

@@ -4,7 +4,7 @@ import pytest
 
 from rendezvousd.core import machine
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged
-from rendezvousd.core.rules import decisions
+from rendezvousd.core.scaling import decisions
 from tests.daemon.sim.outage_job import KILL, OutageJob, any_of, once
 
 

@@ -9,25 +9,19 @@ import pytest
 from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import OnDaemonLoss, WorkerGroupPhase
-from rendezvousd.core import lease_math
 from rendezvousd.core.errors import NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import CloseRequested, RestartRequested
-from rendezvousd.core.model import Job, JobSpec, NodeUid, WorkerGroupStatus
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import lease_math
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeUid, WorkerGroupStatus
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.join import JoinStream
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon.sim.engine_sim import (
-    TIMING,
-    SimNode,
-    SlowBackend,
-    Wire,
-    beating,
-    engine_running,
-    pair,
-)
+from tests.daemon.sim.engine_sim import TIMING, SimNode, SlowBackend, Wire, beating, engine_running, pair
 from tests.support.simloop import SimLoop, simulate
 
 

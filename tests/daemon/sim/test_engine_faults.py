@@ -13,13 +13,10 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core import machine
 from rendezvousd.core.errors import NotLeader, NotServed
 from rendezvousd.core.events import CloseRequested, Event, NodeReported, RestartRequested
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.model import (
-    Job,
-    JobSpec,
-    NodeReport,
-    NodeUid,
-)
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.lease_math import Pace
+from rendezvousd.core.membership.node import NodeReport, NodeUid
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine import actor as engine_module
 from rendezvousd.engine.actor import Engine
@@ -29,17 +26,7 @@ from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.join import JoinStream
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon.sim.engine_sim import (
-    ALONE,
-    LIMITS,
-    TIMING,
-    SimNode,
-    SlowBackend,
-    Wire,
-    beating,
-    engine_running,
-    pair,
-)
+from tests.daemon.sim.engine_sim import ALONE, LIMITS, TIMING, SimNode, SlowBackend, Wire, beating, engine_running, pair
 from tests.support.simloop import simulate
 
 # -------------------------------------------------------------------------------------- a fault is the fault of one job

@@ -11,8 +11,10 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import JobUid, JobWatermark, RoundUid, WorkerGroupPhase
 from rendezvousd.core.errors import NoSuchJob
 from rendezvousd.core.events import CloseRequested, Event, RestartRequested
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, WorkerGroupStatus
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.lease_math import Pace
+from rendezvousd.core.membership.node import NodeReport, NodeSpec, NodeUid, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import NodeLease, NodeLeases

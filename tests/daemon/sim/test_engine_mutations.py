@@ -12,8 +12,9 @@ from collections.abc import Callable
 
 import pytest
 
-from rendezvousd.core import lease_math
-from rendezvousd.core.rules import admit, lost, recover, slow_write, worker_lease
+from rendezvousd.core.identity import instances
+from rendezvousd.core.membership import lease_math, lost, recover, worker_lease
+from rendezvousd.core.persistence import slow_write
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Delivery
 from rendezvousd.engine.namespaces import Lifetimes
@@ -26,7 +27,7 @@ from tests.daemon.sim import (
     test_engine_streams,
     test_engine_takeover,
 )
-from tests.daemon.unit.core.rules import test_admit, test_lost, test_recover, test_worker_lease
+from tests.daemon.unit.core.membership import test_admit, test_lost, test_recover, test_worker_lease
 from tests.daemon.unit.engine import test_node_leases
 from tests.support.mutations import Mutation, mutated
 
@@ -129,22 +130,22 @@ BY_RULES: dict[str, Mutation] = {
         "lease_s + kill_s",
     ),
     "restarts are forgotten with the daemon": (
-        admit.merge_watermark,
+        recover.merge_watermark,
         "if watermark.restarts_used > mine.restarts_used:",
         "if False:",
     ),
     "a straggler stops a round that runs": (
-        admit.merge_watermark,
+        recover.merge_watermark,
         "learning = job.running is None or now < job.spec.timing.recovery_max_s or is_sole_member(report)",
         "learning = True",
     ),
     "a job gives way to a stale launcher at any time": (
-        admit.yields_to,
+        recover.yields_to,
         "now < job.provisional_until_at",
         "job.provisional_until_at > 0",
     ),
     "a launcher of another submission joins": (
-        admit.kept_apart,
+        instances.kept_apart,
         "return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive",
         "return False",
     ),

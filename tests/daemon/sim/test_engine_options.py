@@ -12,7 +12,8 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import JobUid, JobWatermark, OnDaemonLoss, RoundUid, WorkerGroupPhase
 from rendezvousd.config.load import OPTIONS, ConfigError, load
 from rendezvousd.core.events import CloseRequested, RestartRequested
-from rendezvousd.core.model import JobSpec, NodeUid, WorkerGroupStatus
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeUid, WorkerGroupStatus
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer

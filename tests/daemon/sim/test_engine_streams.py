@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from rendezvousd.core.model import JobSpec
+from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.engine.actor import Engine
 from tests.daemon.sim.engine_sim import SimNode, beating, engine_running
 from tests.support.simloop import simulate

@@ -10,10 +10,11 @@ from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import RoundUid, WorkerGroupPhase
 from rendezvousd.core.events import OptionsChanged
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Job, WorkerGroupStatus
-from rendezvousd.core.record_reader import load
-from rendezvousd.core.record_writer import dump
+from rendezvousd.core.membership.node import WorkerGroupStatus
+from rendezvousd.core.persistence.record_reader import load
+from rendezvousd.core.persistence.record_writer import dump
 from rendezvousd.engine.actor import Engine
 from tests.daemon.sim.engine_sim import LIMITS, TIMING, SimNode, beating, engine_running
 from tests.support.simloop import simulate

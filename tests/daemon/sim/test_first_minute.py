@@ -13,7 +13,7 @@ from rdzv.node.connection import convert as launcher
 from rdzv.node.launcher.survey import check
 from rendezvousd.common.paths import GLOO, Path, Paths, Result, Trouble
 from rendezvousd.common.vitals import NETWORK, Alert
-from rendezvousd.core.model import JobSpec
+from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.work import Work
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb

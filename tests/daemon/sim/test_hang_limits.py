@@ -18,8 +18,8 @@ from rdzv.node.agent.diagnosis.limits import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import COUNTED, NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective
-from rendezvousd.core import excuses
-from rendezvousd.core.model import CauseKind
+from rendezvousd.core.diagnosis import excuses
+from rendezvousd.core.membership.cause import CauseKind
 from tests.support.job_sim import JobSim
 from tests.support.slow import HUNT, SEED
 

@@ -9,7 +9,8 @@ import pytest
 
 from rendezvousd.app import hosted
 from rendezvousd.common.model import WorkerGroupPhase
-from rendezvousd.core.model import JobSpec, WorkerGroupStatus
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import WorkerGroupStatus
 from rendezvousd.engine.leader_gate import LeaderGate
 from tests.daemon.sim.engine_sim import TIMING, SimNode, beating, engine_running
 from tests.support.simloop import simulate

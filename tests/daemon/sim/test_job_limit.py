@@ -7,7 +7,8 @@ import asyncio
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.events import CloseRequested, NodeRemoved
-from rendezvousd.core.model import Job, WorkerGroupStatus
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from tests.daemon.sim.engine_sim import LIMITS, TIMING, SimNode, beating, engine_running, pair
 from tests.support.simloop import simulate

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rendezvousd.common.model import Progress
 from rendezvousd.common.vitals import Alert
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.core.model import JobSpec
+from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate

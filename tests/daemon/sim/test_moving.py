@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from rdzv.node.agent.membership import left_out
-from rendezvousd.core.rules import hand_over, node_loss
+from rendezvousd.core.hosting import hand_over
+from rendezvousd.core.membership import node_loss
 from tests.daemon.sim.marks import KILLS_PROCESSES
 from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide

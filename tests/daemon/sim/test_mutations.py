@@ -14,31 +14,27 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from rendezvousd.core import counts, culprits, machine, ranks, standing
-from rendezvousd.core.rules import (
-    admit,
-    bad_hosts,
+from rendezvousd.core import machine, on_report
+from rendezvousd.core.diagnosis import hangs
+from rendezvousd.core.failures import bad_hosts, culprits, root_cause, ruling, standing
+from rendezvousd.core.identity import founding
+from rendezvousd.core.membership import (
+    breaking,
+    counts,
     ending,
-    growth,
-    hangs,
+    leaves,
+    member_ends,
     node_loss,
-    report,
-    root_cause,
-    ruling,
+    ranks,
     sealing,
+    seating,
 )
+from rendezvousd.core.scaling import growth
 from tests.daemon.sim.job_history import JobHistory
-from tests.daemon.unit.core.rules import (
-    test_admit,
-    test_ending,
-    test_growth,
-    test_hangs,
-    test_ranks,
-    test_root_cause,
-    test_sealing,
-    test_suspects,
-    test_unreachable,
-)
+from tests.daemon.unit.core.diagnosis import test_hangs
+from tests.daemon.unit.core.failures import test_root_cause, test_suspects, test_unreachable
+from tests.daemon.unit.core.membership import test_admit, test_ending, test_ranks, test_sealing
+from tests.daemon.unit.core.scaling import test_growth
 from tests.support.mutations import Mutation, mutated
 from tests.support.slow import mostly_slow
 
@@ -75,17 +71,17 @@ BY_HISTORIES: dict[str, Mutation] = {
         "job.enough_at is None",
     ),
     "newcomers are seated before members": (
-        sealing._chosen,
+        seating._chosen,
         "return [",
         "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n    return [",
     ),
     "more nodes than max are seated": (
-        sealing._chosen,
+        seating._chosen,
         "size - len(survivors)",
         "size",
     ),
     "a round number is used again": (
-        sealing._seal,
+        sealing.seal,
         "number = job.watermark.round + 1",
         "number = max(1, job.watermark.round)",
     ),
@@ -107,7 +103,7 @@ BY_HISTORIES: dict[str, Mutation] = {
     ),
     "failures are free": (ruling._why, "if sits_out:", "if True:"),
     "the first reported cause is the root cause": (
-        root_cause.add_cause,
+        breaking.add_cause,
         "tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])",
         "(*round_.causes, cause)",
     ),
@@ -117,21 +113,25 @@ BY_HISTORIES: dict[str, Mutation] = {
         "return add_cause(job, cause, now) if missed and uid not in round_.given_up else job",
         "return job",
     ),
-    "a node that left comes back": (report.apply, "if report.uid in job.gone:", "if False:"),
-    "a node that left has a seat": (report.leave, "node = replace(node, leaving=departure)", "node = replace(node)"),
+    "a node that left comes back": (
+        on_report.apply,
+        "if not membership.is_ignored(job, report):",
+        "job = replace(job, gone=type(job.gone)())\n    if True:",
+    ),
+    "a node that left has a seat": (leaves.leave, "node = replace(node, leaving=departure)", "node = replace(node)"),
     "workers of a leaving node are not waited for": (
-        report.leave,
+        leaves.leave,
         "job if node.offer_state is OfferState.BUSY else depart",
         "depart",
     ),
     "old failures break new rounds": (
-        report._apply_worker_group,
-        "here = worker_group is not None and worker_group.round_uid == round_.uid",
-        "here = worker_group is not None",
+        member_ends.reports_on_seat,
+        " and worker_group.round_uid == round_.uid",
+        "",
     ),
     "a full round grows": (growth.has_room, "len(round_.seats) < job.spec.wanted_nodes", "True"),
-    "too few nodes wait for ever": (machine.settle, "job = ending.fail_if_hopeless(job, now)", "pass"),
-    "no deadline ends a wait": (machine.settle, "node_loss.give_up_overdue(job, now)", "job"),
+    "too few nodes wait for ever": (machine._end_job, "giving_up.fail_if_hopeless(job, now)", "job"),
+    "no deadline ends a wait": (machine._stop_round, "node_loss.give_up_overdue(job, now)", "job"),
     "the first failure of a node is free": (standing.must_sit_out, "if new.is_spawn:", "if True:"),
     "a node sits out though the job needs it": (ruling._out, "_is_needed(job, out.keys() | unwanted)", "False"),
     "success of one is success of all": (ending.succeed, "round_.done < len(round_.seats)", "round_.done == 0"),
@@ -154,7 +154,7 @@ BY_STORIES: dict[str, Mutation] = {
     "grow=never grows": (growth.growth_due_at, "spec.grow is Grow.NEVER or ", ""),
     "a node with live workers is not busy": (counts.offer_state, "node.alive or ", ""),
     "sealing does not wait for old workers": (sealing.blocked, "or job.counts.busy > 0", ""),
-    "a late node is waited for again": (node_loss._give_up, ", offer_state=offer_state(job, node)", ""),
+    "a late node is waited for again": (node_loss.give_up, ", offer_state=offer_state(job, node)", ""),
     "the loss of a done node breaks the round": (node_loss._remove_lost, "if missed and ", "if "),
     "a node is let in though others are done": (growth.has_room, " and round_.done == 0", ""),
     "success is not noticed": (ending.succeed, "round_.done < len(round_.seats)", "True"),
@@ -167,7 +167,7 @@ BY_STORIES: dict[str, Mutation] = {
     "a bad host comes back by another launcher": (bad_hosts.with_pause, "now < until_at", "False"),
     "newcomers that trickle in cost a restart each": (growth._backed_off_until, "backoff.admitted_at is None", "True"),
     "round numbers start at 1 in a new submission": (
-        admit.superseding,
+        founding.superseding,
         "round=old.watermark.round, round_uid=old.watermark.round_uid",
         "",
     ),

@@ -7,11 +7,12 @@ import pytest
 
 from rdzv.node.agent.orders import Topic
 from rendezvousd.common.model import NO_RETRY
-from rendezvousd.core.history import Activity
-from rendezvousd.core.ledger import Ledger
-from rendezvousd.core.memo import from_memo, to_memo
-from rendezvousd.core.rules import outages, resumes
-from rendezvousd.core.streak import Streak
+from rendezvousd.core.failures import outages
+from rendezvousd.core.failures.ledger import Ledger
+from rendezvousd.core.failures.streak import Streak
+from rendezvousd.core.persistence.memo import from_memo, to_memo
+from rendezvousd.core.rescue import resumes
+from rendezvousd.core.status.history import Activity
 from tests.daemon.sim.outage_job import KILL, SEEDS, SEGFAULT, STALE, UNFIT, OutageJob, any_of, away, once
 from tests.support.mutations import mutated
 

@@ -11,9 +11,10 @@ from rdzv.node.agent.persistence import copies
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.common.verdicts import Verdict
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.core.memo import from_memo
-from rendezvousd.core.model import Failure, JobSpec, WorkerGroupStatus
-from rendezvousd.core.streak import Streak
+from rendezvousd.core.failures.streak import Streak
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import Failure, WorkerGroupStatus
+from rendezvousd.core.persistence.memo import from_memo
 from rendezvousd.engine import delivery
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import MEMO_REPEATED_S, Renderer

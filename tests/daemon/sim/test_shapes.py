@@ -9,9 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Finding, Grow, Health, WorkerGroupPhase
-from rendezvousd.core import counts, segments, shape
+from rendezvousd.core.failures import health
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.rules import growth, health, sealing
+from rendezvousd.core.membership import counts, member_ends, seating, segments, shape
+from rendezvousd.core.scaling import growth
 from tests.support.invariants import _largest
 from tests.support.job_sim import JobSim, failure
 from tests.support.mutations import mutated
@@ -79,12 +80,12 @@ def test_any_history_keeps_the_shape_and_seats_only_fit_nodes():
 MUTATIONS = {
     "any number of nodes": (shape.seatable, "fit(job, able)", "able"),
     "rests of segments count": (shape.seatable, "job.domains.able < able", "False"),
-    "segments mix domains": (sealing._trainers, "if job.spec.segment_size:", "if False:"),
+    "segments mix domains": (seating._trainers, "if job.spec.segment_size:", "if False:"),
     "a round breaks for a rest": (growth.joining, "job.spec.unit == 1 or", "True or"),
     "newcomers fill gaps before members": (segments.arrange, "if id(it) in given_up", "if id(it) in ()"),
     "an unfit node gets a seat": (counts._derive, "if node.health is not None or node.unfit:", "if False:"),
     "no check is distrusted": (health.distrust, "if checks == job.distrusted:", "if True:"),
-    "the cause waits for no check": (health.awaits_check, "node.health.is_checking", "False"),
+    "the cause waits for no check": (member_ends.awaits_check, "node.health.is_checking", "False"),
 }
 
 

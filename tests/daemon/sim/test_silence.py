@@ -11,21 +11,17 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.page import layout
-from rendezvousd.common.model import (
-    Hang,
-    OnDaemonLoss,
-    Outcome,
-    Progress,
-    WorkerEvidence,
-    WorkerGroupPhase,
-)
+from rendezvousd.common.model import Hang, OnDaemonLoss, Outcome, Progress, WorkerEvidence, WorkerGroupPhase
 from rendezvousd.common.risk import Loss, Risk
 from rendezvousd.common.vitals import SILENCE, SILENCE_OVER
+from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.events import NodeRemoved
-from rendezvousd.core.explain import explain_spare
-from rendezvousd.core.model import CauseKind, Failure, JobSpec, WorkerGroupStatus
-from rendezvousd.core.rules import alerts, silence
+from rendezvousd.core.failures import silence
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import Failure, WorkerGroupStatus
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.status.explain import explain_spare
 from rendezvousd.core.work import Work
 from rendezvousd.rpc.startups import restart_s
 from rendezvousd.rpc.views import Views

@@ -11,9 +11,9 @@ from hypothesis.stateful import invariant, precondition, rule
 from msgspec.structs import replace
 
 from rendezvousd.core.events import TimePassed
-from rendezvousd.core.model import LONG_AGO_S
-from rendezvousd.core.record_reader import LATER_S, load
-from rendezvousd.core.record_writer import Record, dump
+from rendezvousd.core.membership.cause import LONG_AGO_S
+from rendezvousd.core.persistence.record_reader import LATER_S, load
+from rendezvousd.core.persistence.record_writer import Record, dump
 from tests.daemon.sim.job_history import JobHistory
 from tests.support.slow import HUNT
 

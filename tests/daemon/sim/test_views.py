@@ -7,7 +7,7 @@ import asyncio
 from msgspec.structs import replace
 
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.core.model import JobSpec
+from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.views import Views

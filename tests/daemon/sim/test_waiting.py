@@ -8,7 +8,9 @@ import pytest
 
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeReport, NodeSpec
 from rendezvousd.core.settings import Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock

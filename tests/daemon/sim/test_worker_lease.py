@@ -16,8 +16,8 @@ from dataclasses import dataclass
 import pytest
 
 from rdzv.node.agent.membership.lease import WorkerLease
-from rendezvousd.core import lease_math, record_reader
-from rendezvousd.core.rules import sealing, worker_lease
+from rendezvousd.core.membership import lease_math, sealing, worker_lease
+from rendezvousd.core.persistence import record_reader
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
 from tests.daemon.sim.worker_lease.node import LeasedNode
@@ -87,7 +87,7 @@ BY_NODE: dict[str, Mutation] = {
     ),
 }
 # How long the daemon waits. (The clocks differ by 9 ms here, which this test cannot see, because the daemon checks its
-# timers ten times a second. tests/daemon/unit/core/rules/test_worker_lease.py checks it.)
+# timers ten times a second. tests/daemon/unit/core/membership/test_worker_lease.py checks it.)
 BY_DAEMON: dict[str, Mutation] = {
     "a bare lease": (lease_math.worker_bound_s, "(lease_s / (1 - CLOCK_RATE) + kill_s) * (1 + CLOCK_RATE)", "lease_s"),
     "killed workers are gone at once": (lease_math.worker_bound_s, " + kill_s", ""),

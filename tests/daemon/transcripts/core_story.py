@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rendezvousd.core.events import Event
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.model import NodeReport
+from rendezvousd.core.membership.node import NodeReport
 from tests.daemon.transcripts.transcript import Transcript, desired_text, report_text
 from tests.support.job_sim import FakeNode, JobSim
 

@@ -14,9 +14,10 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.assignment import active_round_uid, desired_state
 from rendezvousd.core.errors import Refusal
-from rendezvousd.core.model import Job, NodeReport, NodeSpec, NodeUid
-from rendezvousd.core.record_reader import load
-from rendezvousd.core.record_writer import dump
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeReport, NodeSpec, NodeUid
+from rendezvousd.core.persistence.record_reader import load
+from rendezvousd.core.persistence.record_writer import dump
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import NodeLease

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from rendezvousd.common.model import WaitReason, WorkerGroupPhase
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.exit_text import describe_end
-from rendezvousd.core.model import Departure, Ending, Failure, NodeReport, WorkerGroupStatus
+from rendezvousd.core.membership.node import Departure, Failure, NodeReport, WorkerGroupStatus
+from rendezvousd.core.membership.state import Ending
 from tests.support.fake_node import DaemonMessage
 
 WIDTH = 99

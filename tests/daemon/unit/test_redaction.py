@@ -6,7 +6,7 @@ from rdzv.node.agent.model import Failure
 from rdzv.node.connection import convert
 from rendezvousd.app import event_log
 from rendezvousd.common.redaction import secret_values, without_secrets
-from rendezvousd.core.history import JobEvent, JobEventKind
+from rendezvousd.core.status.history import JobEvent, JobEventKind
 from rendezvousd.engine.history import Recorded
 from rendezvousd.http import shown
 

@@ -19,7 +19,7 @@ from rendezvousd.common.model import Outcome
 from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import TimePassed
-from rendezvousd.core.model import Ending
+from rendezvousd.core.membership.state import Ending
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Envelope
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter

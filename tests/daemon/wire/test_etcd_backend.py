@@ -17,11 +17,12 @@ from rendezvousd.backends.etcd_client import Access
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
 from rendezvousd.common import aio
 from rendezvousd.common.model import WorkerGroupPhase
-from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import NodeReported
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Failure, Job, WorkerGroupStatus
+from rendezvousd.core.membership.node import Failure, WorkerGroupStatus
+from rendezvousd.core.persistence import record_reader, record_writer
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.support import needs
 from tests.support.etcd import EtcdCluster, binaries, compact, connected, etcd, until

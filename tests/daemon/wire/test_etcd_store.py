@@ -15,7 +15,7 @@ from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.kv import Namespace
+from rendezvousd.core.store.kv import Namespace
 from rendezvousd.rpc.durable import Durable
 from tests.support import needs
 from tests.support.etcd import connected, etcd, until

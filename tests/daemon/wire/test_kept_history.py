@@ -9,7 +9,7 @@ import pytest
 
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_store import EtcdStores
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 from rendezvousd.engine.history import History
 from rendezvousd.leader import kept_history
 from rendezvousd.leader.kept_history import KeptHistories

@@ -14,7 +14,9 @@ from msgspec.structs import replace
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NoSuchNode
-from rendezvousd.core.model import Job, JobSpec, Node, NodeSpec, NodeUid
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import Node, NodeSpec, NodeUid
 from rendezvousd.rpc.operator import _chosen
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import daemon

@@ -14,7 +14,7 @@ import pytest
 import torch.distributed as dist
 
 from rdzv.api.store import RoundOverError, StoreError, StoreLostError
-from rendezvousd.core.kv import KvLimits
+from rendezvousd.core.store.kv import KvLimits
 from rendezvousd.rpc import waiters
 from rendezvousd.v1 import store_pb2 as pb
 from tests.support.wire.store_daemon import PATIENCE_S, StoreDaemon, failed, raw, serving, waiting

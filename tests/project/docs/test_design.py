@@ -50,16 +50,23 @@ NAMED = re.compile(r"\(([A-Z][\w -]*(?:, [A-Z][\w -]*)*)\)\.$")
 
 
 def _about_rules() -> list[Path]:
+    """Return the modules in the folders of the core that have a rule or change a job, and the tests of the rules."""
+    modules = (ROOT / "rendezvousd/core").glob("*/[a-z]*.py")
+    tests = (ROOT / "tests/daemon/unit/core").glob("*/test_*.py")
+    checking = {ROOT / rule.test for rule in RULES}
     return [
-        *(ROOT / "rendezvousd/core/rules").glob("[a-z]*.py"),
-        *(ROOT / "tests/daemon/unit/core/rules").glob("test_*.py"),
+        *(path for path in modules if re.search(r'Rule "|\) -> Job:', path.read_text())),
+        *(path for path in tests if path in checking or NAMED.search(_first_line(path))),
     ]
+
+
+def _first_line(path: Path) -> str:
+    return (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
 
 
 @pytest.mark.parametrize("path", _about_rules(), ids=lambda path: path.name)
 def test_a_module_names_its_rules_as_the_catalogue_does(path: Path) -> None:
-    first_line = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
-    named = NAMED.search(first_line)
+    named = NAMED.search(_first_line(path))
     assert named is not None, f"{path.name}: end the first sentence with (Rule, Rule)"
     assert set(named[1].split(", ")) <= CATALOGUE
 

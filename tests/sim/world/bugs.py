@@ -20,21 +20,25 @@ from rdzv.node.connection.session import Session
 from rdzv.node.launcher.launcher import Launcher
 from rdzv.node.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
-from rendezvousd.core import counts, lease_math, ranks, shape
-from rendezvousd.core.kv import Namespace
-from rendezvousd.core.rules import (
+from rendezvousd.core.failures import ruling
+from rendezvousd.core.identity import founding, instances
+from rendezvousd.core.membership import (
     admit,
-    agreed_stop,
-    health,
+    breaking,
+    counts,
+    lease_math,
     lost,
+    member_ends,
     node_loss,
+    ranks,
     recover,
-    report,
-    rescue,
-    root_cause,
-    ruling,
     sealing,
+    seating,
+    shape,
 )
+from rendezvousd.core.rescue import rescue
+from rendezvousd.core.scaling import agreed_stop
+from rendezvousd.core.store.kv import Namespace
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock, NodeLease
 from rendezvousd.leader.election import Election
@@ -75,9 +79,9 @@ def _bug(first: int, function: Callable[..., Any], guard: str, instead: str, fau
 BUGS: dict[str, Bug] = {
     "the guard against news of an older round is dropped": _bug(
         15,
-        report._apply_worker_group,
-        "here = worker_group is not None and worker_group.round_uid == round_.uid",
-        "here = worker_group is not None",
+        member_ends.reports_on_seat,
+        " and worker_group.round_uid == round_.uid",
+        "",
         faults_of=963,
     ),
     "an offer counts whatever round it names as over": _bug(
@@ -85,7 +89,7 @@ BUGS: dict[str, Bug] = {
     ),
     "a spare is seated before a member": _bug(
         202,
-        sealing._chosen,
+        seating._chosen,
         "return [",
         "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n    return [",
     ),
@@ -120,11 +124,11 @@ BUGS: dict[str, Bug] = {
     "a round's number is used again after a restart": Bug(
         (
             (
-                admit.found,
+                founding.found,
                 "watermark = report.watermark if report.watermark.job_uid else JobWatermark(job_uid=uid)",
                 "watermark = JobWatermark(job_uid=report.watermark.job_uid or uid)",
             ),
-            (admit.merge_watermark, "if watermark.job_uid != mine.job_uid or (", "if True or ("),
+            (recover.merge_watermark, "if watermark.job_uid != mine.job_uid or (", "if True or ("),
         ),
         first=2,
     ),
@@ -181,7 +185,7 @@ BUGS: dict[str, Bug] = {
         first=767,
     ),
     "the loss of a drained node is charged": _bug(
-        6059, agreed_stop.lose, "if round_ is not None and node.uid in round_.index", "if False"
+        6059, node_loss._lose_drained, "if round_ is not None and node.uid in round_.index", "if False"
     ),
     "a job ends with its drained nodes although others may return": _bug(
         5431, agreed_stop._finish, "lost = any(", "lost = False and any("
@@ -207,8 +211,8 @@ BUGS: dict[str, Bug] = {
     ),
     # These need world/shapes.py.
     "a round has any number of nodes": _bug(1_000_040, shape.seatable, "fit(job, able)", "able"),
-    "segments mix racks": _bug(1_000_080, sealing._trainers, "if job.spec.segment_size:", "if False:"),
-    "a round forms without its services": _bug(5_000_000, sealing._services, "in job.lineup.needs:", "in ():"),
+    "segments mix racks": _bug(1_000_080, seating._trainers, "if job.spec.segment_size:", "if False:"),
+    "a round forms without its services": _bug(5_000_000, seating._services, "in job.lineup.needs:", "in ():"),
     "an unfit node gets a seat": _bug(
         1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
     ),
@@ -216,27 +220,27 @@ BUGS: dict[str, Bug] = {
         1_000_085, node_report, "withholds_offer=agent.is_checking", "withholds_offer=False"
     ),
     "the root cause waits for no health check": _bug(
-        1_000_405, health.awaits_check, "node.health.is_checking", "False"
+        1_000_405, member_ends.awaits_check, "node.health.is_checking", "False"
     ),
     # These need world/wide.py: other jobs, tokens and options, and its sequences.
     "a job whose nodes fell silent is kept for too short": _bug(
         217, lost.may_return, "job.spec.timing.recovery_max_s", "1.0"
     ),
     "a job whose nodes fell silent gives way to another submission at once": _bug(
-        106, admit.in_the_way, "or lost.expected(job, now)", ""
+        106, instances.in_the_way, "or lost.expected(job, now)", ""
     ),
     "a launcher of another submission joins a job that runs": _bug(
         69,
-        admit.kept_apart,
+        instances.kept_apart,
         "return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive",
         "return False",
     ),
     "a job gives way to a stale launcher at any time": _bug(
-        118, admit.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
+        118, recover.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
     ),
     "a straggler stops a round that runs": _bug(
         98,
-        admit.merge_watermark,
+        recover.merge_watermark,
         "learning = job.running is None or now < job.spec.timing.recovery_max_s or is_sole_member(report)",
         "learning = True",
     ),
@@ -262,5 +266,5 @@ BUGS: dict[str, Bug] = {
         5893, admit.disagreement, "for name in node.given:", "for name in job.timing.__struct_fields__:"
     ),
     "the pause of a node has no limit": _bug(38, lease_math.pause_s, "min(max(0, times), DOUBLINGS_MAX)", "times"),
-    "a loss does not come before its consequences": _bug(782, root_cause._order, ", cause.at)", ", -cause.at)"),
+    "a loss does not come before its consequences": _bug(782, breaking._order, ", cause.at)", ", -cause.at)"),
 }

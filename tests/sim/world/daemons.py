@@ -14,7 +14,7 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.config.load import Config
 from rendezvousd.config.options import EtcdOptions
 from rendezvousd.core.errors import Refusal
-from rendezvousd.core.model import Job
+from rendezvousd.core.job import Job
 from rendezvousd.core.settings import Timing
 from rendezvousd.engine import node_leases  # noqa: F401  # named, so that a mutation finds it
 from rendezvousd.engine.leader_gate import LeaderGate

@@ -12,9 +12,11 @@ from rendezvousd.backends.etcd import EtcdBackend, LeaderKey
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.common.model import JobUid, RoundUid
 from rendezvousd.core.events import NodeReported
+from rendezvousd.core.identity.founding import found
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
-from rendezvousd.core.rules.admit import found
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.node import NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.support.etcd import connected
 

@@ -16,8 +16,8 @@ import grpc
 
 from rdzv.api.store import Store
 from rendezvousd.core.errors import NoSuchJob, NotLeader, RoundOver, StoreLost
-from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.store.kv import DEFAULT_LIMITS, KvLimits
 from rendezvousd.rpc.server import server_options
 from rendezvousd.rpc.store import StoreCounts, StoreService
 from rendezvousd.v1 import store_pb2 as pb

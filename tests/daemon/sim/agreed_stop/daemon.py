@@ -11,14 +11,15 @@ from rdzv.node.agent.facts import DaemonAway, DesiredStateReceived
 from rdzv.node.connection import convert
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.events import Event, NodeReported
-from rendezvousd.core.explain import explain
-from rendezvousd.core.lease_math import Pace
+from rendezvousd.core.identity.founding import found
+from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.core.record_reader import load
-from rendezvousd.core.record_writer import dump
-from rendezvousd.core.rules.admit import found
+from rendezvousd.core.membership.lease_math import Pace
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.persistence.record_reader import load
+from rendezvousd.core.persistence.record_writer import dump
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.status.explain import explain
 from rendezvousd.rpc.convert import read_report
 from rendezvousd.rpc.render import SEQ_BYTES, Renderer
 from rendezvousd.rpc.spec import Specs, read_spec

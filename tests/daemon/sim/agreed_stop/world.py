@@ -19,7 +19,8 @@ from rdzv.node.agent.state import Agent
 from rdzv.node.agent.step import Config, begin
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core import events
-from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeUid
 from tests.daemon.sim.agreed_stop.daemon import Daemon, Link, spec
 from tests.daemon.sim.agreed_stop.node import CRASHED, Launcher, Worker
 

@@ -12,7 +12,7 @@ import msgspec
 
 from rendezvousd.backends import baton, folder_state
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.lease_math import CLOCK_RATE
+from rendezvousd.core.membership.lease_math import CLOCK_RATE
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.daemon.sim.baton.files import FileServer, SimFiles
 from tests.support.simloop import simulate

@@ -14,9 +14,10 @@ from rendezvousd.common.model import RoundUid
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.errors import NoSuchJob, NotLeader
 from rendezvousd.core.events import Event
-from rendezvousd.core.model import Job, NodeReport
-from rendezvousd.core.record_reader import load
-from rendezvousd.core.record_writer import Record, dump
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeReport
+from rendezvousd.core.persistence.record_reader import load
+from rendezvousd.core.persistence.record_writer import Record, dump
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate

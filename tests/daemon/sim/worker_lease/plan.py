@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from rendezvousd.common.model import OnDaemonLoss, RoundUid, WorkerGroupPhase
-from rendezvousd.core import lease_math
-from rendezvousd.core.model import Assignment, Job, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
-from rendezvousd.core.record_writer import dump
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import lease_math
+from rendezvousd.core.membership.node import Assignment, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
+from rendezvousd.core.persistence.record_writer import dump
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.job_sim import JobSim

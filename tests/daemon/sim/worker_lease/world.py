@@ -18,10 +18,10 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from rendezvousd.common.model import JobWatermark
-from rendezvousd.core import lease_math
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.events import RestartRequested
-from rendezvousd.core.model import NodeUid
+from rendezvousd.core.membership import lease_math
+from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.engine import actor as engine
 from tests.daemon.sim.worker_lease.daemon import DaemonTerm
 from tests.daemon.sim.worker_lease.node import LeasedNode

@@ -15,8 +15,8 @@ from rendezvousd.app import event_log
 from rendezvousd.app.event_log import EventLog, logging_events
 from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import ConfigError
-from rendezvousd.core.history import JobEvent, JobEventKind
-from rendezvousd.core.model import CauseKind
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.status.history import JobEvent, JobEventKind
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
 from tests.support.e2e.harness import until

@@ -21,8 +21,8 @@ from rdzv.node.launcher.watch import pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH
 from rendezvousd.common.model import RescuePlan
-from rendezvousd.core import goodput
-from rendezvousd.core.history import Activity, activity
+from rendezvousd.core.status import goodput
+from rendezvousd.core.status.history import Activity, activity
 from rendezvousd.engine.history import History
 from rendezvousd.rpc.convert import read_tally
 from rendezvousd.v1.values import tally_pb

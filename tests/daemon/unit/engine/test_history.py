@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from rendezvousd.core.history import Activity, JobEventKind, activity
-from rendezvousd.core.model import CauseKind
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.status.history import Activity, JobEventKind, activity
 from rendezvousd.engine import history as histories
 from tests.daemon.unit.engine.recorded_sim import RecordedSim
 from tests.support.job_sim import failure

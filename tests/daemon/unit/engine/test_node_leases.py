@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from rendezvousd.core.lease_math import pace
-from rendezvousd.core.model import NodeUid
+from rendezvousd.core.membership.lease_math import pace
+from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.settings import Timing
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import ANSWER_MAX_S, NodeLease, NodeLeases, Stream

@@ -9,7 +9,7 @@ from rdzv.node.agent.facts import WorkersGone
 from rdzv.node.agent.step import report
 from rdzv.node.connection import convert as of_node
 from rendezvousd.common.model import Rescued
-from rendezvousd.core.history import JobEventKind, what_happened
+from rendezvousd.core.status.history import JobEventKind, what_happened
 from rendezvousd.core.work import Reached, Work
 from rendezvousd.engine.timeline import Timeline
 from rendezvousd.rpc import convert as of_daemon

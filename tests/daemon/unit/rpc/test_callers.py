@@ -10,7 +10,7 @@ import pytest
 from rendezvousd.app import process
 from rendezvousd.common import netlink, tcp_sockets
 from rendezvousd.config.load import Address, load
-from rendezvousd.core.users import NOBODY, Caller
+from rendezvousd.core.identity.users import NOBODY, Caller
 from rendezvousd.rpc.callers import Callers, shows_users
 from tests.support import users
 

@@ -14,8 +14,10 @@ from rdzv.node.agent.model import NodeReport, Rescuing, Returned, Work, WorkerGr
 from rdzv.node.connection import convert as node
 from rendezvousd.common.model import Collective, Hang, Rescue, RescuePlan, RescueState, RoundUid, WorkerEvidence
 from rendezvousd.common.pauses import LongestPause, Pause, Pauses, StoppedPause
-from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.round import Round
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc import convert as daemon
 from rendezvousd.rpc import replies
@@ -63,8 +65,8 @@ def _reported(report: NodeReport) -> pb.NodeReport:
 
 def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
     """Return the message that a daemon sends for the same assignment."""
-    seat = model.Seat(
-        uid=model.NodeUid("n"),
+    seat = Seat(
+        uid=NodeUid("n"),
         name="n",
         group_rank=message.group_rank,
         slots=message.slots,
@@ -76,7 +78,7 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         port=message.master_port,
         offer_id=message.master_offer_id,
     )
-    round_ = model.Round(
+    round_ = Round(
         uid=RoundUid(message.round_uid),
         number=message.round,
         seats=(seat,) * message.group_size,

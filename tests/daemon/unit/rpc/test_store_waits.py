@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from rendezvousd.core.errors import RoundOver, WaitTimedOut
-from rendezvousd.core.kv import Namespace
+from rendezvousd.core.store.kv import Namespace
 from rendezvousd.rpc.store import Space, pop_item
 from rendezvousd.rpc.waiters import Waiters
 

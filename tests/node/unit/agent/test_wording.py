@@ -15,8 +15,8 @@ from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.common.verdicts import Resume, Verdict
-from rendezvousd.core.explain import explain_spare
-from rendezvousd.core.rules.resumes import SUSPECTED
+from rendezvousd.core.rescue.resumes import SUSPECTED
+from rendezvousd.core.status.explain import explain_spare
 from tests.support.examples import SEAT, fits
 from tests.support.job_sim import JobSim
 

@@ -8,7 +8,7 @@ from rdzv.node.launcher.oom import moved, oom_kills
 from rendezvousd.common.host_memory import with_limit
 from rendezvousd.common.memory import is_killed_as_group, limit_bytes
 from rendezvousd.core.exit_text import describe_end
-from rendezvousd.core.model import Failure
+from rendezvousd.core.membership.node import Failure
 
 
 def tree(root: Path, files: dict[str, str]) -> str:

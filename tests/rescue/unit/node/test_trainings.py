@@ -23,12 +23,12 @@ from rdzv.rescue.storage.core.entries import Answer
 from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
-from rendezvousd.core.rules import trainings
+from rendezvousd.core.rescue import trainings
 from rendezvousd.core.work import Work
 from rendezvousd.rpc import convert as of_daemon
 from rendezvousd.rpc import replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon.unit.core.rules.stories import Unchecked, take_over
+from tests.daemon.unit.core.stories import Unchecked, take_over
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim
 from tests.support.examples import options
 from tests.support.job_sim import JobSim

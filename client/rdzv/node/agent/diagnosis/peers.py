@@ -1,4 +1,4 @@
-"""The node's part in a check of which nodes reach each other. See rendezvousd.core.rules.peers."""
+"""The node's part in a check of which nodes reach each other. See rendezvousd.core.failures.peers."""
 
 from __future__ import annotations
 

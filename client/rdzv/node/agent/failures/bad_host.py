@@ -1,4 +1,4 @@
-"""What a node does if its own host is bad. rendezvousd.core.rules.bad_hosts has the verdicts."""
+"""What a node does if its own host is bad. rendezvousd.core.failures.bad_hosts has the verdicts."""
 
 from __future__ import annotations
 

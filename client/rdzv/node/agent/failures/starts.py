@@ -1,6 +1,6 @@
 """Recognise workers that fail at their start, in a job that has trained before.
 
-rendezvousd.core.rules.ruling decides what follows from that.
+rendezvousd.core.failures.ruling decides what follows from that.
 """
 
 from __future__ import annotations

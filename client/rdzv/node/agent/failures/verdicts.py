@@ -1,4 +1,4 @@
-"""The node's part in outages and in the trial of a rescue. rendezvousd.core.rules.verdicts has the decisions."""
+"""The node's part in outages and in the trial of a rescue. rendezvousd.core.failures.verdicts has the decisions."""
 
 from __future__ import annotations
 

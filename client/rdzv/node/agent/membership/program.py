@@ -1,4 +1,4 @@
-"""The node's part in running one program in a round. See rendezvousd.core.rules.programs."""
+"""The node's part in running one program in a round. See rendezvousd.core.identity.programs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's copy of the job's trainings. See Trainings in rendezvousd.core.rules.trainings."""
+"""The node's copy of the job's trainings. See Trainings in rendezvousd.core.rescue.trainings."""
 
 from __future__ import annotations
 

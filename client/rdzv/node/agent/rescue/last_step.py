@@ -2,7 +2,7 @@
 
     the workers must stop → AskHolders → HOLDS → the daemon names this node → WriteRescue → SAVED or FAILED → Stop
 
-rendezvousd.core.rules.rescue chooses the node, and rdzv.rescue has the worker's part. Each wait has a limit here, so
+rendezvousd.core.rescue.rescue chooses the node, and rdzv.rescue has the worker's part. Each wait has a limit here, so
 the daemon waits without one.
 """
 

@@ -1,7 +1,7 @@
 """What a node does about the checkpoints of its script: it shares them with the job, lets a stop wait for a save,
 guards them in a round that has not resumed, and explains a resume that fails.
 
-rendezvousd.core.rules.saves decides when a planned change waits for the next checkpoint.
+rendezvousd.core.scaling.saves decides when a planned change waits for the next checkpoint.
 """
 
 from __future__ import annotations

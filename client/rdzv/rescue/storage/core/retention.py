@@ -93,7 +93,7 @@ def for_room(entries: Collection[Entry]) -> Changes:
 def set_aside(entries: Collection[Entry], *, is_final: bool) -> Changes:
     """No round resumes from these any longer. `is_final`: the script has gone back on purpose, or cannot be followed.
 
-    Otherwise the daemon suspects the saved step of failing each round; see rendezvousd.core.rules.
+    Otherwise the daemon suspects the saved step of failing each round; see rendezvousd.core.rescue.
     """
     return Changes([entry.name for entry in entries], State.VOID if is_final else State.ASIDE)
 

@@ -26,9 +26,9 @@ from rdzv.node.agent.step import report, wakes_at
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import Outcome, RescueState, WorkerGroupPhase
-from rendezvousd.core.model import Drain
-from tests.daemon.unit.core.rules import rescuing_job as daemon
-from tests.daemon.unit.core.rules.stories import Unchecked
+from rendezvousd.core.membership.node import Drain
+from tests.daemon.unit.core.rescue import rescuing_job as daemon
+from tests.daemon.unit.core.stories import Unchecked
 from tests.node.unit.agent.agent_node import AgentSim, none, only
 from tests.node.unit.agent.rescuing_node import armed, says, wakes
 

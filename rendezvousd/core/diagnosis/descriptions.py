@@ -1,0 +1,49 @@
+"""Compare the descriptions of the nodes of a round (Nodes differ)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from immutables import Map
+
+from rendezvousd.common.text import cut, first_few, listed
+from rendezvousd.common.vitals import ALERT_BYTES, NODES_DIFFER, Description
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import Node
+
+TRAITS_MAX = 5  # for each group of nodes in the alert
+ABSENT = "none"
+
+
+def compare(job: Job, members: Sequence[Node]) -> Job:
+    """Return the job whose round has just been sealed with these members, by group rank.
+
+    Rule "Nodes differ": If members have different descriptions, one alert names those that differ from the majority,
+    and what differs. It is repeated only if its text changes. No node is refused.
+    Why: Another script or version mostly shows itself as a hang or as wrong numbers, but it may be intended.
+    Checked in tests/daemon/unit/core/diagnosis/test_descriptions.py.
+    """
+    groups: dict[Description, list[Node]] = defaultdict(list)
+    for node in members:
+        if node.description:
+            groups[node.description].append(node)
+    if len(groups) < 2:
+        return alerts.remember(alerts.end(job, NODES_DIFFER), odd=Map()) if job.vitals.odd else job
+    usual = max(groups, key=lambda it: len(groups[it]))  # the first of several, so that of the lowest rank
+    names, values = [it.name for it in groups.pop(usual)], dict(usual)
+    odd, texts = {}, []
+    for description, nodes in sorted(groups.items(), key=lambda item: -len(item[1])):
+        what = _differences(dict(description), values)
+        odd.update({it.uid: f"differs: {what}" for it in nodes})
+        texts.append(f"{listed([it.name for it in nodes])} {'has' if len(nodes) == 1 else 'have'} {what}")
+    text = f"nodes differ from {listed(names)}: {'; '.join(first_few(texts, 'groups differ'))}"
+    text = cut(text, ALERT_BYTES - 64).replace("\n", " ")
+    job = alerts.remember(job, odd=Map(odd))
+    return job if any(it.text == text for it in alerts.standing(job)) else alerts.add(job, NODES_DIFFER, text)
+
+
+def _differences(odd: dict[str, str], usual: dict[str, str]) -> str:
+    names = sorted((it for it in odd.keys() | usual.keys() if odd.get(it) != usual.get(it)), key=str.swapcase)
+    return listed([f"{it} {odd.get(it, ABSENT)} (not {usual.get(it, ABSENT)})" for it in names], TRAITS_MAX)

@@ -1,0 +1,82 @@
+"""What the daemon remembers of the vitals of a job. None of it is stored: a new leader measures again."""
+
+from __future__ import annotations
+
+import enum
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
+from rendezvousd.core.membership.host import Host
+
+
+class Repair(Struct, frozen=True):
+    """Why the workers of a round should stop between two steps: a node is slow, or has computed bad numbers."""
+
+    uid: str  # of the node
+    text: str  # for people
+    needs_spare: bool = False
+
+
+class StallState(enum.Enum):
+    """What has come of the present stall of a round."""
+
+    NONE = enum.auto()
+    FOUND = enum.auto()  # the next hang check ends with its alert
+    NAMED = enum.auto()
+    EXCUSED = enum.auto()
+
+
+class RoundVitals(Struct, frozen=True, kw_only=True):
+    """Of one round. The maps with measurements are by node uid, and are emptied by each comparison."""
+
+    quiet: Quiet | None = None  # the longest silence that a node has reported
+    quiet_node: str = ""  # its uid
+    wants_places: bool = False  # the next hang check ends with an alert about that silence
+    speeds: Map[str, tuple[RankSpeed, ...]] = Map()
+    slow_ranks: Map[int, int] = Map()  # in how many windows in a row
+    slow_devices: Map[int, int] = Map()  # the same, for the ranks whose probe is slow
+    starved_windows: int = 0  # in a row, in which all ranks have waited for data
+    sums: Map[str, tuple[ReplicaSum, ...]] = Map()
+    were_equal: bool | None = None  # all replicas, at the last comparison; None: there was none
+    odd_replicas: tuple[int, ...] = ()  # their ranks, at that comparison
+    repair: Repair | None = None
+    stalls: Map[str, Stall] = Map()  # as long as their nodes report them
+    stall_state: StallState = StallState.NONE
+    stalled_at: float = 0.0  # the last sign of life before that stall
+    has_named_stall: bool = False
+    has_chaos: bool = False  # a member has caused a fault of --chaos
+
+
+class Retry(Struct, frozen=True, kw_only=True):
+    """The last step whose update was refused."""
+
+    round: int
+    step: int
+    origins: tuple[RefusedUpdate, ...]
+    where: str  # their ranks and nodes, for people
+    suspect: Host | None  # of the only node among them
+    attempts: int
+    is_passed: bool = False  # workers have reported a later step since
+    is_left: bool = False  # to the script, because a worker has got such gradients again
+
+    def may_be(self, step: int) -> bool:
+        """Return whether a fault in this step may be the same one. A check after unsaved steps names their last one."""
+        return step == self.step or (step < self.step and self.is_left and not self.origins)
+
+    def replaces(self, host: Host) -> bool:
+        """Return whether a spare makes the next attempt in the place of this host."""
+        return self.attempts > 1 and not self.is_passed and self.suspect == host
+
+
+class JobVitals(Struct, frozen=True, kw_only=True):
+    """Of all rounds."""
+
+    alerts: tuple[Alert, ...] = ()  # the newest last
+    over: frozenset[str] = frozenset()  # kinds whose last alert no longer applies
+    retry: Retry | None = None
+    healed: frozenset[str] = frozenset()  # names of nodes whose odd replica has got the weights of the majority
+    odd: Map[str, str] = Map()  # by node uid: how its description differs, for people
+    round: int = 0  # that `of_round` belongs to
+    of_round: RoundVitals = RoundVitals()

@@ -1,0 +1,41 @@
+"""Pass what is new in a node's alerts and vitals to their rules (Alert, Quiet, Idle job, Slow rank, Odd replica)."""
+
+from __future__ import annotations
+
+from rendezvousd.common.vitals import AT_RISK
+from rendezvousd.core.diagnosis import alerts, hangs, quiet, slow_ranks, stalls
+from rendezvousd.core.diagnosis.state import StallState
+from rendezvousd.core.failures import bad_numbers
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import Node
+from rendezvousd.core.work import Work
+
+_NOTHING = Work()
+
+
+def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
+    """Return the job after this node's report. `before`: what it had reported."""
+    work, before = node.work or _NOTHING, before or _NOTHING
+    if work.alerts:
+        raised = [it for it in work.alerts if it not in before.alerts]
+        job = bad_numbers.note_alerts(alerts.adopt(job, raised), raised)
+    new, old, round_, group = work.vitals, before.vitals, job.running, node.worker_group
+    if new == old or round_ is None or not node.member or group is None or group.round_uid != round_.uid:
+        return job
+    if new.has_chaos and not old.has_chaos:
+        job = alerts.measured(job, has_chaos=True)
+    if node.spec.is_service:
+        return job
+    if new.quiet != old.quiet:
+        job = quiet.note(job, node, new.quiet)
+        job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
+    if new.stall != old.stall:
+        job = stalls.note(job, round_, node, new.stall, now)
+        job = hangs.request(job, now) if alerts.of_round(job).stall_state is StallState.FOUND else job
+    if new.is_at_risk != old.is_at_risk:
+        job = alerts.renew(job, AT_RISK) if new.is_at_risk else alerts.end(job, AT_RISK)
+    if new.speeds and new.speeds != old.speeds:
+        job = slow_ranks.note(job, round_, node, new.speeds, now)
+    if new.sums and new.sums != old.sums:
+        job = bad_numbers.note_sums(job, round_, node, new.sums, now)
+    return job

@@ -1,0 +1,261 @@
+"""Keep the standings of a job's hosts in step with its ledger, and announce each change (Standing)."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from functools import reduce
+
+from msgspec.structs import replace
+
+from rendezvousd.common.hosts import BREAKS, NO_START, host_of
+from rendezvousd.common.model import Outcome
+from rendezvousd.common.text import one_line
+from rendezvousd.common.verdicts import LONG_ROUND_S
+from rendezvousd.common.vitals import BAD_NODE
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.failures.ledger import Fault, Kind, Ledger, Outlasted, Standing
+from rendezvousd.core.failures.standing import is_in_window, standing
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import shape
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.counts import update_node
+from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.lease_math import pause_s
+from rendezvousd.core.membership.node import Node
+from rendezvousd.core.round import Round
+
+VERDICTS_MIN = 2
+CASES_MAX = 16  # verdicts and suspicions
+NODES_PER_VERDICT = 10
+TEXT_BYTES = 160
+FADED = "it has trained well since its faults"
+
+
+def shortened(text: str) -> str:
+    """Return the text of a fault as the ledger keeps it."""
+    data = one_line(text[: TEXT_BYTES + 1]).encode()
+    return data.decode() if len(data) <= TEXT_BYTES else data[:TEXT_BYTES].decode(errors="ignore") + "..."
+
+
+def add(job: Job, host: Host, kind: Kind, text: str, now: float) -> Job:
+    """Return the job after a detector has measured a fault of this host."""
+    fault = Fault(host=host, kind=kind, round=job.watermark.round, text=shortened(text))
+    return review(job, job.hosts.aged(now).append(fault), now)
+
+
+def withdraw(job: Job, faults: list[Fault], why: str, now: float) -> Job:
+    """Return the job without these faults, which no longer apply."""
+    return review(job, job.hosts.without(faults), now, {fault.host: why for fault in faults}) if faults else job
+
+
+def review(job: Job, ledger: Ledger, now: float, refuted: Mapping[Host, str] | None = None) -> Job:
+    """Return the job with this ledger, its standings, and an alert for each change. `refuted`: why hosts are sound."""
+    ledger = _evaluated(job, ledger, now)
+    cleared = list(ledger.cleared)
+    for old in job.hosts.cases:
+        host = old.fault.host
+        new = ledger.case_of(host)
+        why = (refuted or {}).get(host, "")
+        if why and old.verdict.is_confirmed:
+            cleared.append(old.verdict.machine)
+        if not why and old.verdict.evidence == BREAKS and now < job.hosts.at + old.lasts_s:
+            why = FADED if standing(ledger.of(host)) is None else ""
+        if why and new is None:
+            job = alerts.add(job, BAD_NODE, f"{host_of(host.name, old.verdict.machine)} is cleared: {why}")
+    for case in ledger.cases:
+        if _is_news(job.hosts.case_of(case.fault.host), case):
+            job = alerts.add(job, BAD_NODE, case.verdict.text)
+    if job.hosts.cases and not ledger.cases:
+        job = alerts.end(job, BAD_NODE)
+    bad = {case.verdict.machine for case in ledger.cases if case.verdict.is_confirmed}
+    cleared = [machine for machine in dict.fromkeys(cleared) if machine not in bad]
+    return replace(job, hosts=replace(ledger, cleared=tuple(cleared[-CASES_MAX:])))
+
+
+def has_room(job: Job, *hosts: Host) -> bool:
+    """Return whether the limit on verdicts allows one for each of these hosts."""
+    return len({*hosts, *(case.fault.host for case in job.hosts.cases if _is_limited(case))}) <= _limit(job)
+
+
+def _limit(job: Job) -> int:
+    """A wrong rule or check must not wear down a cluster."""
+    return min(max(VERDICTS_MIN, job.spec.wanted_nodes // NODES_PER_VERDICT), CASES_MAX)
+
+
+def _is_limited(case: Standing | None) -> bool:
+    return case is not None and (case.verdict.is_confirmed or case.verdict.evidence == NO_START)
+
+
+def _is_news(old: Standing | None, new: Standing) -> bool:
+    if old is None or old.verdict.evidence != new.verdict.evidence:
+        return True
+    return new.verdict.is_confirmed and not old.verdict.is_confirmed
+
+
+def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
+    """Return the ledger with the standings at this instant. Hosts beyond the limit on verdicts stay suspects."""
+    ledger = ledger.aged(now)
+    ledger = replace(ledger, faults=tuple(filter(is_in_window, ledger.faults)))
+    found = [case for record in ledger.by_host().values() if (case := standing(record)) is not None]
+    found.sort(key=lambda case: (-case.severity, not _is_limited(job.hosts.case_of(case.fault.host))))
+    cases = []
+    for place, case in enumerate(found[:CASES_MAX]):
+        verdict = case.verdict
+        old = job.hosts.case_of(case.fault.host)
+        if place >= _limit(job):
+            verdict = replace(verdict, is_confirmed=False, may_exit=False)
+        elif old is not None and verdict.is_confirmed and not _is_news(old, case):
+            # Another text would be another event.
+            verdict = replace(verdict, reason=old.verdict.reason, fault_chars=old.verdict.fault_chars)
+        cases.append(replace(case, verdict=verdict))
+    return replace(ledger, cases=tuple(cases))
+
+
+# ------------------------------------------------------------------------------------------- other launchers
+
+
+def adopt(job: Job, kept: Ledger, number: int, now: float) -> Job:
+    """Return the job with the ledger that a node has kept of the rounds up to this one. Its standings are no news."""
+    known = {(fault.host.name, fault.round) for fault in kept.faults}
+    faults = list(replace(kept, at=job.began_at).aged(now).faults)
+    faults += (
+        fault
+        for fault in job.hosts.aged(now).faults
+        if fault.round > number or (fault.is_in_row and (fault.host.name, fault.round) not in known)
+    )
+    ledger = reduce(Ledger.append, faults, Ledger(at=now, cleared=kept.cleared))
+    return replace(job, hosts=_evaluated(job, ledger, now))
+
+
+def is_named(host: Host, node: Node) -> bool:
+    """Return whether this record has the node's name, and no other machine."""
+    return host.name == node.name and host.machine in ("", node.machine)
+
+
+def inherit(job: Job, node: Node, now: float) -> Job:
+    """Return the job in which this node has the records of the earlier launchers on its host.
+
+    A scheduler gives a bad host back, in a pod with another name. So a new launcher inherits the record of its machine,
+    unless the earlier one still lives, or both were alive at its last fault. A name on another machine inherits none.
+    """
+    if not job.hosts.faults:
+        return job
+    key = node.key
+    near = {fault.host: fault for fault in job.hosts.faults if fault.host.machine in ("", key.machine)}
+    hosts = [host for host, last in near.items() if host != key and _is_heir(job, node, last)]
+    if not hosts:
+        return job
+    ledger = job.hosts.amend([fault for fault in job.hosts.faults if fault.host in hosts], host=key)
+    cases = (
+        replace(case, fault=replace(case.fault, host=key)) if case.fault.host in hosts else case
+        for case in ledger.cases
+    )
+    return review(replace(job, hosts=replace(ledger, cases=tuple(cases))), ledger, now)
+
+
+def _is_heir(job: Job, node: Node, last: Fault) -> bool:
+    if not last.host.machine:
+        return last.host.name == node.name
+    if node.started_at is None or job.recovering is not None:
+        return False
+    has_come_later = node.started_at >= job.hosts.at - last.age_s
+    return has_come_later and not any(other.key == last.host for other in job.nodes.values())
+
+
+def with_pause(job: Job, node: Node, now: float) -> Node:
+    """Return a new node that sits out the rest of its host's pause."""
+    for fault in job.hosts.of(node.key):
+        until_at = job.hosts.at - fault.age_s + pause_s(job.spec.timing, fault.pause - 1)
+        if fault.pause and now < until_at:
+            node = replace(node, cooling_until_at=until_at, sits_out=fault.sit_out)
+    return node
+
+
+def end_pauses_of(job: Job, hosts: Container[Host], now: float) -> Job:
+    """Return the job in which these hosts no longer sit out for failed workers."""
+    for node in list(job.nodes.values()):
+        if node.cooling_until_at is not None and node.sits_out is not SitOut.UNREACHABLE and node.key in hosts:
+            job = update_node(job, replace(node, cooling_until_at=None), now)
+    return job
+
+
+def end_pauses(job: Job, now: float) -> Job:
+    """Return the job without pauses for failed workers, if it has too few nodes otherwise. Workers that no longer
+    start keep their pause, because their tries are free."""
+    if not job.gathering or job.cause_open or not job.counts.suspended or not shape.is_short(job):
+        return job
+    for node in list(job.nodes.values()):
+        if node.cooling_until_at is None or node.sits_out is SitOut.UNREACHABLE:
+            continue
+        case = job.case_of(node)
+        if case is None or case.verdict.evidence != NO_START:
+            job = update_node(job, replace(node, cooling_until_at=None), now)
+    return job
+
+
+# ------------------------------------------------------------------------------------------------------ time
+
+
+def settle(job: Job, now: float) -> Job:
+    """Return the job after all that the passing of time shows about its hosts."""
+    for case in job.hosts.cases:
+        if job.round is not None and _is_tested(job, case) and _is_outlasted(job, job.round, case, now):
+            return settle(_conclude(job, job.round, case, now), now)
+        if case.fault.kind is Kind.NO_START and not case.fault.outlasted and _has_waited_in_vain(job):
+            return settle(review(job, job.hosts.amend([case.fault], outlasted=Outlasted.WITHOUT_RANKS), now), now)
+        if now >= _ends_at(job, case):
+            return settle(review(job, job.hosts, now), now)
+    return job
+
+
+def due_at(job: Job) -> float | None:
+    """Return when `settle` has something to do. None: only after a report."""
+    if job.running is None or not job.hosts.cases:
+        return None
+    tests = (_outlasted_at(job, job.running, case) for case in job.hosts.cases if _is_tested(job, case))
+    return min([*tests, *(_ends_at(job, case) for case in job.hosts.cases)])
+
+
+def _ends_at(job: Job, case: Standing) -> float:
+    return job.hosts.at + case.lasts_s + 1  # the second keeps rounding from repeating the review
+
+
+def _is_tested(job: Job, case: Standing) -> bool:
+    """Return whether the last round can still show something about this case."""
+    if case.outlasted_after_s is None or job.round is None or job.round.causes:
+        return False
+    return job.round.number > max(case.fault.round, case.fault.tested_round)
+
+
+def _outlasted_at(job: Job, round_: Round, case: Standing) -> float:
+    assert case.outlasted_after_s is not None
+    awaits_step = case.fault.kind is Kind.NO_START and job.work.streak.has_steps
+    return round_.sealed_at + case.outlasted_after_s + (LONG_ROUND_S if awaits_step else 0.0)
+
+
+def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
+    is_of_start = case.fault.kind is Kind.NO_START
+    if job.ending is not None:
+        has_succeeded = job.ending.outcome is Outcome.SUCCEEDED
+        return is_of_start and has_succeeded and job.ending.at - round_.sealed_at >= case.fault.ran_s
+    holder = job.nodes.get(round_.members[min(case.fault.group_rank, len(round_.index) - 1)].uid)
+    has_begun = holder is not None and holder.work is not None and holder.work.begun_round == round_.number
+    return (has_begun and is_of_start) or now >= _outlasted_at(job, round_, case)
+
+
+def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
+    """Return the job whose round has got further than the fault of this case let the earlier ones."""
+    host = case.fault.host
+    record = job.hosts.of(host)
+    if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):
+        outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.index) else Outlasted.WITHOUT_RANKS
+    elif case.fault.kind is Kind.NO_START:
+        starts = [fault for fault in record if fault.kind is Kind.NO_START or fault.error == case.fault.error]
+        return withdraw(job, starts, "its workers start again", now)
+    else:
+        outlasted = Outlasted.HERE
+    return review(job, job.hosts.amend(record, outlasted=outlasted, tested_round=round_.number), now)
+
+
+def _has_waited_in_vain(job: Job) -> bool:
+    return job.ending is not None and job.ending.cause is not None and job.ending.cause.kind is CauseKind.JOIN_TIMEOUT

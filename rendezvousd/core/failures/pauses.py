@@ -1,0 +1,81 @@
+"""Keep what a job has learnt about its pauses, and return the restart of a hang that was none (Learnt pauses)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.pauses import Pauses, StoppedPause, stopped_in
+from rendezvousd.common.verdicts import HANG
+from rendezvousd.common.vitals import HEALED, LONG_PAUSE
+from rendezvousd.core.diagnosis import alerts
+from rendezvousd.core.failures import bad_hosts
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeReport
+from rendezvousd.core.round import Round
+from rendezvousd.core.scaling import decisions
+
+
+def note_hang(job: Job, round_: Round, culprits: Sequence[WorkerEvidence]) -> Job:
+    """Return the job that remembers where these workers are stopped as hung."""
+    stopped = stopped_in(round_.number, (worker.pause for worker in culprits))
+    if stopped is None:
+        return job
+    last = job.work.pauses.stopped
+    if last is not None and not last.has_passed and last.step == stopped.step and stopped.was_long:
+        stopped = replace(stopped, restarts=last.restarts, max_restarts=last.max_restarts)
+    return _with(job, replace(job.work.pauses, stopped=stopped))
+
+
+def note_charge(job: Job, round_: Round) -> Job:
+    """Return the job after this round has used a restart."""
+    stopped = job.work.pauses.stopped
+    if stopped is None or stopped.round != round_.number:
+        return job
+    stopped = replace(stopped, restarts=stopped.restarts + 1, max_restarts=job.spec.max_restarts)
+    return _with(job, replace(job.work.pauses, stopped=stopped))
+
+
+def adopt(job: Job, report: NodeReport, now: float) -> Job:
+    """Return the job with what this node knows of its pauses.
+
+    Rule "Learnt pauses": All nodes of a job know its longest pauses, and the step and the place of its last hang. If
+    that pause comes again and the training goes on, the job gets its restart back.
+    Why: The shortest limit of any node decides, and a slow call to a server looks like a hang.
+    Checked in tests/daemon/sim/test_pauses.py.
+    """
+    if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
+        return job
+    known = job.work.pauses
+    merged = known.merge(report.work.pauses)
+    if merged == known:
+        return job
+    job = _with(job, merged)
+    if merged.longest != known.longest:
+        job = alerts.end(job, LONG_PAUSE)
+    if merged.stopped is not None and merged.stopped.has_passed and merged.stopped != known.stopped:
+        job = _return_restarts(_without_blame(job, merged.stopped, now), merged.stopped)
+    return job
+
+
+def _without_blame(job: Job, stopped: StoppedPause, now: float) -> Job:
+    """Return the job in which this pause does not count against its host."""
+    hangs = [fault for fault in job.hosts.faults if fault.round == stopped.round and fault.error == HANG]
+    return bad_hosts.withdraw(job, hangs, "its pause was no hang", now)
+
+
+def _return_restarts(job: Job, stopped: StoppedPause) -> Job:
+    """Raise the job's --max-restarts. The count of used restarts cannot decrease, because nodes keep its maximum."""
+    restarts = min(stopped.restarts, job.watermark.restarts_used)
+    if not restarts or job.spec.max_restarts != stopped.max_restarts:
+        return job  # an earlier daemon has returned them, or an operator has set the number since
+    spec = replace(job.spec, max_restarts=job.spec.max_restarts + restarts)
+    job = decisions.note_options(replace(job, spec=spec, submitted=job.agreed))
+    text = f"the pause that ended round {stopped.round} was no hang, so --max-restarts is now {spec.max_restarts}"
+    return alerts.add(job, HEALED, text)
+
+
+def _with(job: Job, pauses: Pauses) -> Job:
+    return replace(job, work=replace(job.work, pauses=pauses))

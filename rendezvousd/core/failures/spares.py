@@ -1,0 +1,62 @@
+"""Say which nodes should give their seats to spares (Degraded, Standing, Core dump)."""
+
+from __future__ import annotations
+
+import math
+
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import shape
+from rendezvousd.core.membership.node import Node, OfferState
+from rendezvousd.core.membership.node_loss import give_up
+from rendezvousd.core.membership.seating import Suspect, Suspects, without_degraded
+
+
+def suspects(job: Job) -> Suspects:
+    """Return by node uid what speaks against a seat: the standing of its host, or that a spare is to try its place."""
+    retry = job.vitals.retry
+    if retry is None and not job.work.replaced and not job.hosts.faults and not job.hosts.cases:
+        return {}
+    records = job.hosts.by_host()
+    return {
+        node.uid: Suspect(_severity(job, node), repeats=len(records.get(node.key, [])[1:]))
+        for node in job.nodes.values()
+    }
+
+
+def _severity(job: Job, node: Node) -> float:
+    retry = job.vitals.retry
+    if node.uid == job.work.replaced or (retry is not None and retry.replaces(node.key)):
+        return math.inf
+    case = job.case_of(node)
+    return 0.0 if case is None or (node.member and node.is_stranded) else case.severity
+
+
+def has_spare_for(job: Job, node: Node) -> bool:
+    """Return whether a sound spare could take the seat of this member in the next round."""
+    able = [it for it in job.nodes.values() if it.usable and (it.member or it.offer_state is OfferState.READY)]
+    if node.spec.is_service or job.lineup.places:
+        able = [it for it in able if it.spec.part == node.spec.part]
+        size = sum(it.member for it in able)
+    else:
+        able = [it for it in able if not it.spec.is_service]
+        size = shape.fit(job, min(job.spec.wanted_nodes, len(able)))
+    return all(it.uid != node.uid for it in without_degraded(job, able, size, suspects(job), node.uid))
+
+
+def give_up_dumping(job: Job, now: float) -> Job:
+    """Return the job that no longer waits for the core dump of its root cause, if a spare can take that seat.
+
+    Rule "Core dump": A node that only waits for the core dumps of its workers gives its seat to a ready spare.
+    Why: A dump can take minutes, and its process runs no more code.
+    Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
+    """
+    round_ = job.round
+    if round_ is None or job.running is not None or job.ending is not None or job.counts.busy != 1:
+        return job
+    node = job.nodes.get(round_.causes[0].uid) if round_.causes and job.counts.newcomers_ready else None
+    if node is None or node.overdue or node.offer_state is not OfferState.BUSY or node.work is None:
+        return job
+    may_have_step = node.work.rescues or job.counts.armed or job.counts.rescuers
+    if not node.work.vitals.only_dumps or may_have_step or not has_spare_for(job, node):
+        return job
+    return give_up(job, node, now)

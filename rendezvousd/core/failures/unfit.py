@@ -1,0 +1,92 @@
+"""Enter a node into the ledger if it keeps failing its health checks (Standing)."""
+
+from __future__ import annotations
+
+import math
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.core.failures import bad_hosts
+from rendezvousd.core.failures.ledger import MOST_NODES, Fault, Kind
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.fitness import BUILT_IN
+from rendezvousd.core.membership.node import Node, NodeUid
+
+UNFIT_S = 60.0  # a GPU can be reset within this time
+UNFIT_TIMED = 64  # nodes at a time
+JUDGED = math.inf  # in place of the time for that
+
+
+def note(job: Job, uid: NodeUid, now: float) -> Job:
+    """Return the job after a report of this node: it may have become unfit, or fit again."""
+    node = job.nodes.get(uid)
+    if node is None or node.health is None or job.ending is not None:
+        return job
+    timers = job.work.unfit_due_at
+    if node.health.findings:
+        is_timed = uid in timers or len(timers) >= UNFIT_TIMED
+        return job if is_timed else _with_timer(job, uid, now + _unfit_s(job))
+    if uid in timers:
+        job = _with_timer(job, uid, None)
+    if node.health.is_checking:
+        return job
+    return bad_hosts.withdraw(job, _entries(job, node), "it is no longer unfit", now)
+
+
+def due_at(job: Job) -> float | None:
+    """Return when `settle` has something to do. None: only after a report."""
+    return min((at for at in job.work.unfit_due_at.values() if at != JUDGED), default=None)
+
+
+def _entries(job: Job, node: Node) -> list[Fault]:
+    case = job.case_of(node)
+    return [case.fault] if case is not None and case.fault.kind is Kind.UNFIT else []
+
+
+def _unfit_s(job: Job) -> float:
+    return min(UNFIT_S, job.spec.timing.join_s / 2)
+
+
+def _with_timer(job: Job, uid: NodeUid, at: float | None) -> Job:
+    timers = job.work.unfit_due_at
+    return replace(job, work=replace(job.work, unfit_due_at=timers.delete(uid) if at is None else timers.set(uid, at)))
+
+
+def settle(job: Job, now: float) -> Job:
+    """Return the job in which each node that has been unfit for long enough is evaluated."""
+    if not job.work.unfit_due_at:
+        return job
+    job = _time_again(job, now)
+    for uid, at in sorted(job.work.unfit_due_at.items()):
+        if now >= at or uid not in job.nodes:
+            job = _judge_unfit(job, NodeUid(uid), now)
+    return _time_again(job, now)
+
+
+def _time_again(job: Job, now: float) -> Job:
+    """Give all unfit nodes a new minute if the answer may have changed. After a fault of all, they pass one by one."""
+    basis = (_are_most_unfit(job), bool(job.distrusted), bad_hosts.has_room(job, MOST_NODES))
+    if basis == job.work.unfit_basis:
+        return job
+    timers = Map(dict.fromkeys(job.work.unfit_due_at, now + _unfit_s(job)))
+    return replace(job, work=replace(job.work, unfit_due_at=timers, unfit_basis=basis))
+
+
+def _are_most_unfit(job: Job) -> bool:
+    return 2 * job.counts.unfit > len(job.nodes)
+
+
+def _judge_unfit(job: Job, uid: NodeUid, now: float) -> Job:
+    node = job.nodes.get(uid)
+    if node is None or node.health is None or job.ending is not None:
+        return _with_timer(job, uid, None)
+    job = _with_timer(job, uid, JUDGED)
+    # A site's command may be wrong, so it counts only if other nodes pass it. Built-in checks have the rule Distrust.
+    is_built_in = any(finding.check in BUILT_IN - job.distrusted for finding in node.health.findings)
+    if node.unfit and (is_built_in or not _are_most_unfit(job)):
+        is_new = not _entries(job, node) and bad_hosts.has_room(job, node.key)
+        return bad_hosts.add(job, node.key, Kind.UNFIT, node.unfit, now) if is_new else job
+    if job.counts.unfit > 1 or not node.unfit:
+        return bad_hosts.withdraw(job, _entries(job, node), "most nodes fail their checks", now)
+    return job

@@ -1,0 +1,190 @@
+"""Decide which job a node means by its run id: the present one, an earlier one or a new one (Identity, Instance)."""
+
+from __future__ import annotations
+
+import enum
+from itertools import chain
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.common.explanations import About
+from rendezvousd.core.identity import restored
+from rendezvousd.core.identity.users import is_stranger, with_user
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import lost, worker_lease
+from rendezvousd.core.membership.admit import other_options
+from rendezvousd.core.membership.command import continues, is_same, or_entry
+from rendezvousd.core.membership.node import NodeReport
+from rendezvousd.core.membership.recover import yields_to
+
+
+class Instance(enum.Enum):
+    """Which job a node means by a run id."""
+
+    THIS = "this"  # the existing job
+    NEW = "new"  # a new submission that replaces the existing job
+    WAITS = "waits"  # a new submission that must wait until the existing job is over
+    SUPERSEDED = "superseded"  # an earlier job that was replaced
+    BESIDE = "beside"  # another command, which runs at the same time with its own run id
+    FOREIGN = "foreign"  # another user's job has the run id
+
+
+def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
+    """Return which job the reporting node belongs to.
+
+    The outcome of an ended job is for its own nodes, and for launchers that were started before it ended. A new
+    submission replaces a job without nodes. If those nodes were lost by silence, it waits for some time, because they
+    may return with their workers; a node with the same options and command continues their job instead. A node of
+    another submission joins a live job, unless it must be kept apart. Then it waits until the job is over.
+
+    Rule "Instance": A run id names one live job. After its end, a new submission starts a new job. So does another
+    command after the death of all nodes. No launcher receives the end of a job whose nodes died before it was started.
+    Why: A requeued job must not receive the outcome of the job before it.
+    Checked in tests/daemon/unit/core/membership/test_admit.py.
+    """
+    if job is None:
+        return Instance.NEW
+    if is_stranger(job, report):
+        is_over = job.ending is not None and not in_the_way(job, now) and report.watermark.job_uid != job.uid
+        return Instance.NEW if is_over else Instance.FOREIGN
+    if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:
+        return Instance.THIS
+    return _for_newcomer(lost.for_newcomer(job), report, now)
+
+
+def _for_newcomer(job: Job, report: NodeReport, now: float) -> Instance:
+    """Return which job a node belongs to that this job does not know."""
+    if restored.is_outdated(job, report):
+        return Instance.NEW
+    if yields_to(job, report, now):
+        return Instance.THIS
+    waited = now < job.provisional_until_at and report.resumed and report.watermark.round == 0
+    if waited and not kept_apart(job, report):
+        return Instance.THIS  # it waited for a first round when the daemon was restarted, as this job does
+    if not waited and report.watermark.job_uid and (job.watermark.round > 0 or report.watermark.round == 0):
+        return Instance.SUPERSEDED
+    if other_command(job, report):
+        if job.ending is None and job.nodes:
+            return Instance.BESIDE
+    elif _joins(job, report, now):
+        return Instance.THIS
+    return Instance.WAITS if in_the_way(job, now) else Instance.NEW
+
+
+def _joins(job: Job, report: NodeReport, now: float) -> bool:
+    """Return whether a launcher that was never in this job joins it."""
+    other = _other_submission(job, report)
+    if job.ending is not None:
+        return not other and job.ending.timed and report.uptime_s >= now - job.ending.at + job.ending.silent_s
+    if kept_apart(job, report) or (other and not job.nodes):
+        return False
+    if job.nodes and not other:
+        return True  # it is refused if its options differ
+    if other_options(job, report):
+        return False
+    if job.nodes:
+        return True
+    if runs_another(job, report):
+        return False
+    same = bool(report.submission) and report.submission == job.submission
+    return same or job.recovering is not None or lost.may_return(job, now)
+
+
+def takes_up(stored: Job, report: NodeReport, now: float) -> bool:
+    """Return whether a new launcher continues a job of the local backend, none of whose nodes has returned.
+
+    Rule "Continued job": If the daemon and all launchers of a job with a store die together, the job counts as lost at
+    the daemon's start. A new launcher continues it as it would without that restart.
+    Why: With an empty store, the script would train its data again.
+    Checked in tests/daemon/wire/test_local_backend.py.
+    """
+    lost_at = stored.began_at if stored.nodes else stored.lost_at
+    without_nodes = replace(stored, nodes=Map(), lost_at=lost_at, recovering=None)
+    return not report.watermark.job_uid and instance(without_nodes, report, now) is Instance.THIS
+
+
+def runs_another(job: Job, report: NodeReport) -> bool:
+    """Return whether the node has another script or other arguments than the members of the last round."""
+    return not report.spec.is_service and not continues(or_entry(report.command, report.entry), job.commands)
+
+
+def other_command(job: Job, report: NodeReport) -> bool:
+    """Return whether the node has this run id only because it shares an allocation with another command.
+
+    Rule "One command": Nodes that share a run id only by default are one job only if they run the same command. No node
+    receives the success of a command that is not its own.
+    Why: An allocation may run several commands at once, and exit code 0 must mean that the script has run.
+    Checked in tests/daemon/unit/core/identity/test_command.py.
+    """
+    command = report.command
+    if command is None or not command.own_run_id or job.command is None or _other_submission(job, report):
+        return False
+    known = chain((job.command,), (node.command for node in job.nodes.values()))
+    return not any(it is not None and is_same(command, it) for it in known)
+
+
+def kept_apart(job: Job, report: NodeReport) -> bool:
+    """Return whether this node must stay out of the live job: both have an exclusive token, and the tokens differ.
+
+    A token that comes from a scheduler's job id does not keep a node apart if the user named the job. A second
+    scheduler job is a usual way to add or replace nodes.
+    """
+    return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive
+
+
+def _other_submission(job: Job, report: NodeReport) -> bool:
+    """Return whether both have a token and the tokens differ."""
+    return bool(report.submission) and bool(job.submission) and report.submission != job.submission
+
+
+def in_the_way(job: Job, now: float) -> bool:
+    """Return whether a new submission must wait until this job is over."""
+    if job.ending is not None:  # its workers stop, and its nodes read the outcome first
+        return job.counts.busy > 0 or (bool(job.nodes) and now < job.ending.at + worker_lease.longest_lease_s(job))
+    job = lost.for_newcomer(job)
+    return bool(job.nodes) or job.recovering is not None or lost.expected(job, now)
+
+
+def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
+    """Return why a node waits for the end of the job with its run id, for people."""
+    if job.ending is not None:
+        rest = "its last workers are stopping" if job.counts.busy else "its nodes are reading the outcome"
+        return f"job {job.run_id!r} has ended, and {rest}; then a new one starts"
+    job = lost.for_newcomer(job)
+    if kept_apart(job, report):
+        who = f"belongs to submission {job.exclusive}, and this node to {report.submission}"
+    elif _other_submission(job, report) and not job.nodes:
+        who = f"belongs to submission {job.submission}, and this node to {report.submission}"
+    elif other_command(job, report):
+        who = "ran another command"
+    elif runs_another(job, report):
+        who = "ran another script or other arguments"
+    else:
+        who = f"has other options ({other_options(job, report)})"
+    if job.lost_at is not None and not job.nodes:
+        ago_s, left_s = now - job.lost_at, job.lost_at + job.spec.timing.recovery_s - now
+        until = (
+            f"its nodes were lost {ago_s:.0f} s ago; a new job starts in {max(0.0, left_s):.0f} s unless they return"
+        )
+    else:
+        nodes = f"{len(job.nodes)} nodes are" if len(job.nodes) != 1 else "1 node is"
+        until = f"this node waits until its {nodes} gone, then it starts a new job"
+    return f"job {job.run_id!r} {who}; {until}"
+
+
+def about_wait(job: Job) -> About:
+    """Return what `why_it_waits` is about."""
+    if job.ending is not None:
+        return About.OTHER
+    job = lost.for_newcomer(job)
+    return About.OTHER if job.lost_at is not None and not job.nodes else About.BEHIND_JOB
+
+
+def note(job: Job, report: NodeReport, *, is_new: bool) -> Job:
+    """Remember the user, the command and the exclusive token of an admitted node. `instance` compares later nodes with
+    them. `is_new`: this report has admitted the node."""
+    job = with_user(job, report)
+    if is_new and report.exclusive and not job.exclusive:
+        job = replace(job, exclusive=report.submission)
+    return replace(job, command=report.command) if job.command is None and report.command is not None else job

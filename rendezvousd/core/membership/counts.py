@@ -1,0 +1,274 @@
+"""Derive whether each node is ready for the next round, and count the nodes in each state (Offer).
+
+The counts are updated when a node changes, so `settle` costs the same for 2 nodes and for 10,000.
+
+Every change of a node goes through `update_node` or `drop_node`. A change that affects the offer states of all nodes (a
+round is sealed, broken or ended) goes through `recompute`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Iterable
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.common.model import RescueState, WorkerGroupPhase
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership import shape
+from rendezvousd.core.membership.census import NO_ENTRY, Entry, Version
+from rendezvousd.core.membership.fitness import BUILT_IN, unfit
+from rendezvousd.core.membership.host import SitOut
+from rendezvousd.core.membership.lease_math import pace
+from rendezvousd.core.membership.lineup import Part
+from rendezvousd.core.membership.node import NO_PROMISE, Node, NodeUid, OfferState
+from rendezvousd.core.membership.state import NodeCounts
+
+_IN_RESCUE = {RescueState.ARMED: ("armed",), RescueState.HOLDS: ("rescuers",), RescueState.WRITES: ("rescuers",)}
+# The only counts of a whole job that include its services.
+_OF_ALL = frozenset(("busy", "inherited", "sitting_out", "suspended", "seen", "unfit"))
+
+
+def holds_seat(job: Job, node: Node) -> bool:
+    """Return whether the node still has its seat of the last round."""
+    return (
+        job.round is not None
+        and node.uid in job.round.index
+        and node.uid not in job.round.given_up
+        and node.leaving is None
+    )
+
+
+def offer_counts(job: Job, node: Node) -> bool:
+    """Return whether the node's offer is valid for the next round of this job.
+
+    It must name the last sealed round as over. An offer that is older, or that was assigned to that round, names an
+    earlier one.
+
+    Rule "Offer": An offer counts only if it names the last sealed round as over. It promises that no process of an
+    earlier round acts in it: all have ended, or wait inside `rdzv.rounds()` for the next round.
+    Why: An old offer would let a worker of an old round meet a new one.
+    Checked in tests/daemon/unit/core/membership/test_sealing.py.
+    """
+    return node.offer is not None and node.leaving is None and node.offer.after == job.watermark.round_uid
+
+
+def membership_open(job: Job, node: Node) -> bool:
+    """Return whether the node had a seat in the last round and has not reported how its membership ended.
+
+    It may have started processes that it has not reported yet.
+    """
+    return job.round is not None and node.uid in job.round.index and node.uid not in job.round.ends
+
+
+def resumes(job: Job, node: Node) -> bool:
+    """Return whether the node's processes belong to the round that the daemon is recovering. They may live."""
+    return (
+        job.recovering is not None
+        and node.leaving is None
+        and node.worker_group is not None
+        and node.worker_group.round_uid == job.recovering.uid
+    )
+
+
+def offer_state(job: Job, node: Node) -> OfferState:
+    """Return the offer state of the node, from its last report and the state of the job."""
+    if job.running is not None and holds_seat(job, node):
+        return OfferState.RUNNING
+    if job.recovering is not None and resumes(job, node):
+        return OfferState.RUNNING
+    if node.alive or (job.ending is None and membership_open(job, node)):
+        return OfferState.BUSY
+    if offer_counts(job, node) and not (job.running is not None and node.gets_ready):  # no round is broken for it yet
+        return OfferState.READY
+    return OfferState.UNREADY
+
+
+def update_node(job: Job, node: Node, now: float) -> Job:
+    """Return the job with this version of the node, after updating its offer state, its deadline and the counts."""
+    before = job.nodes.get(node.uid)
+    if (counted := _entry(node)) != node.counted:
+        node = replace(node, counted=counted)
+    node = _derive(job, node, now)
+    if before is not None and before == node:
+        return job
+    counts = _moved(job.counts, before, node)
+    domains = shape.moved(job.domains, size, before, node) if (size := job.spec.segment_size) else job.domains
+    nodes = job.nodes.set(node.uid, node)
+    parts = _moved_part(job, job.parts, node, before, node)
+    census = job.census.moved(NO_ENTRY if before is None else before.counted, node.counted)
+    scan_at = sooner(job.scan_at, node)
+    return replace(job, nodes=nodes, counts=counts, parts=parts, domains=domains, census=census, scan_at=scan_at)
+
+
+def _entry(node: Node) -> Entry:
+    if (program := node.program) is None or node.leaving is not None:
+        return NO_ENTRY
+    version = Version(node.spec.role, program.name, program.content) if program.content else None
+    if node.worker_group is None:
+        return Entry(version, new=node.call)
+    return Entry(version, agreed=node.call if program.is_agreed else None)
+
+
+def drop_node(job: Job, uid: NodeUid) -> Job:
+    """Return the job without the node; the same job if it has no such node."""
+    node = job.nodes.get(uid)
+    if node is None:
+        return job
+    domains = shape.moved(job.domains, size, node, None) if (size := job.spec.segment_size) else job.domains
+    parts = _moved_part(job, job.parts, node, node, None)
+    counts, census = _moved(job.counts, node, None), job.census.moved(node.counted, NO_ENTRY)
+    return replace(job, nodes=job.nodes.delete(uid), counts=counts, parts=parts, domains=domains, census=census)
+
+
+def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
+    """Return the job with the offer states of all nodes derived again. Looks at every node. `silence_s`: after this
+    time a silent node is lost, if that is longer than a lease."""
+    scan_at, domains, size = None, job.domains, job.spec.segment_size
+    if size and not domains.nodes:  # as in a job that was just read
+        domains = shape.count(job.nodes.values(), size)
+    nodes = job.nodes.mutate()
+    parts = Map[Part, NodeCounts]()
+    for uid, old in job.nodes.items():
+        node = nodes[uid] = _derive(job, old, now, restart=True, silence_s=silence_s)
+        scan_at = sooner(scan_at, node)
+        parts = _moved_part(job, parts, node, None, node)
+        if size:
+            domains = shape.moved(domains, size, old, node)
+    derived = nodes.finish()
+    return replace(job, nodes=derived, counts=_count(derived.values()), parts=parts, domains=domains, scan_at=scan_at)
+
+
+def recount(job: Job) -> NodeCounts:
+    """Return the counts, computed from all nodes. For checks."""
+    return _count(job.nodes.values())
+
+
+def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
+    """Return when the workers of this node must be gone if their stop begins now. `silence_s`: as in `recompute`."""
+    lease_s = pace(job.spec.timing, len(job.nodes)).lease_s
+    return now + node.spec.stop_grace_s + _check_s(node) + max(lease_s, silence_s)
+
+
+def _check_s(node: Node) -> float:
+    """Return how long the health checks of this node may take."""
+    return 0.0 if node.health is None else node.health.limit_s
+
+
+def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_s: float = 0.0) -> Node:
+    """Return the node with its derived fields. `restart` starts its deadline again even if its offer state is the same.
+    A silent node is lost before its deadline, because its loss may be the root cause."""
+    new, member = offer_state(job, node), holds_seat(job, node)
+    if node.health is not None or node.unfit:
+        why = "" if new is OfferState.RUNNING else unfit(node.health, job.distrusted)
+        node, member = node if why == node.unfit else replace(node, unfit=why), member and not why
+    if job.outvoted or node.is_outside:
+        is_outside = new is OfferState.READY and node.counted.version in job.outvoted
+        node, member = replace(node, is_outside=is_outside), member and not is_outside
+    is_same = new is node.offer_state and node.uid in job.nodes
+    if is_same and (not restart or node.overdue):
+        return node if member == node.member else replace(node, member=member)
+    due_at = None
+    if new is OfferState.BUSY:
+        due_at = stop_due_at(job, node, now, silence_s)
+    elif new is OfferState.UNREADY and job.gathering:
+        due_at = now + job.spec.timing.offer_s + _check_s(node)
+    state_at = node.state_at if is_same else now
+    promise = node.promise if new is OfferState.RUNNING else NO_PROMISE
+    return replace(
+        node, offer_state=new, member=member, state_at=state_at, due_at=due_at, overdue=False, promise=promise
+    )
+
+
+def _counted_in(node: Node) -> tuple[str, ...]:
+    """Return the fields of its job's NodeCounts that count this node."""
+    fields = _counted_in_part(node)
+    return tuple(name for name in fields if name in _OF_ALL) if node.spec.is_service else fields
+
+
+def _moved_part(
+    job: Job, parts: Map[Part, NodeCounts], node: Node, before: Node | None, after: Node | None
+) -> Map[Part, NodeCounts]:
+    """Return the counts of all parts after the change of this node. None: it is not in the job."""
+    if not node.spec.is_service and not job.lineup.roles:
+        return parts
+    counts = parts.get(node.spec.part, NodeCounts())
+    changes = _changes(_counted_in_part(before) if before else (), _counted_in_part(after) if after else ())
+    return parts.set(node.spec.part, replace(counts, **{name: getattr(counts, name) + by for name, by in changes}))
+
+
+def _counted_in_part(node: Node) -> tuple[str, ...]:
+    """Return the fields that count this node among those with its part."""
+    state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
+    fields = ["usable"] if usable else []
+    if member:
+        fields += ("members", "holders") if node.work is not None and node.work.holds_state else ("members",)
+    if state is OfferState.READY:
+        fields += ("members_ready",) if member else ("newcomers_ready",) if usable else ()
+        fields += ("returning",) if usable and not member and _returns(node) else ()
+    elif state is OfferState.RUNNING:
+        if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
+            fields.append("training")
+        fields += ("linked",) if node.work is not None and node.work.has_link else ()
+    elif state is OfferState.BUSY:
+        in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
+        fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)
+    elif usable:
+        fields += ("unready", "getting_ready") if node.gets_ready else ("unready",)
+    if node.cooling_until_at is not None and node.leaving is None:
+        fields += ("sitting_out",) if node.sits_out is SitOut.UNREACHABLE else ("sitting_out", "suspended")
+    if node.member and (node.promise.call or node.promise.refusal):
+        fields += ("promised", "refused") if node.promise.refusal else ("promised",)
+    fields += ("seen",) if node.outcome_seen else ()
+    return (*fields, "unfit") if node.unfit else tuple(fields)
+
+
+def _returns(node: Node) -> bool:
+    return node.worker_group is not None and node.late_seat is not None and node.late_seat.is_ready
+
+
+@functools.lru_cache(maxsize=256)
+def _changes(before: tuple[str, ...], after: tuple[str, ...]) -> tuple[tuple[str, int], ...]:
+    """Return by how much each field changes. Most nodes of a job make the same change."""
+    return tuple((name, 1 if name in after else -1) for name in set(before) ^ set(after))
+
+
+def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeCounts:
+    """Return the counts after the change of a node. None: it is not in the job."""
+    changes = _changes(() if before is None else _counted_in(before), () if after is None else _counted_in(after))
+    failing = counts.failing
+    if before is not None and before.health is not None:
+        failing = _failing(failing, before, -1)
+    if after is not None and after.health is not None:
+        failing = _failing(failing, after, +1)
+    if not changes and failing is counts.failing:
+        return counts
+    return replace(counts, failing=failing, **{name: getattr(counts, name) + by for name, by in changes})
+
+
+def _count(nodes: Iterable[Node]) -> NodeCounts:
+    fields: list[str] = []
+    failing: Map[str, int] = Map()
+    for node in nodes:
+        fields += _counted_in(node)
+        if node.health is not None:
+            failing = _failing(failing, node, +1)
+    return NodeCounts(failing=failing, **Counter(fields))
+
+
+def _failing(failing: Map[str, int], node: Node, sign: int) -> Map[str, int]:
+    for finding in node.health.findings if node.health is not None else ():
+        if finding.check in BUILT_IN:
+            count = failing.get(finding.check, 0) + sign
+            failing = failing.set(finding.check, count) if count else failing.delete(finding.check)
+    return failing
+
+
+def sooner(scan_at: float | None, node: Node) -> float | None:
+    """Return the earlier of `scan_at` and the next deadline of this node."""
+    for at in (None if node.overdue else node.due_at, node.cooling_until_at):
+        if at is not None and (scan_at is None or at < scan_at):
+            scan_at = at
+    return scan_at

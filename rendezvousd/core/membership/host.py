@@ -1,0 +1,33 @@
+"""The identity of a node's host, and the reasons for which a node gets no seat for a while."""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
+
+
+class SitOut(enum.Enum):
+    """Why a node gets no seat for a while."""
+
+    UNREACHABLE = "unreachable"
+    FAILING = "failing"
+    SPAWN = "spawn"
+
+    @property
+    def text(self) -> str:
+        """The reason, for people."""
+        match self:
+            case SitOut.UNREACHABLE:
+                return "it could not reach its peers"
+            case SitOut.FAILING:
+                return "its workers were again the first to fail"
+            case SitOut.SPAWN:
+                return "its workers could not be started"
+
+
+class Host(Struct, frozen=True, array_like=True, order=True):
+    """The key of a record. The name only separates launchers that share a machine; see bad_hosts.inherit."""
+
+    name: str
+    machine: str = ""  # empty: unknown

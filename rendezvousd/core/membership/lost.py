@@ -1,0 +1,69 @@
+"""Keep a job for its nodes when all of them were lost (Lost nodes).
+
+The nodes may only be cut off from the daemon, and their workers may still train. So the job stays theirs for
+`recovery_max` after the last loss. A member that returns continues it at once, and so does a launcher with the node
+name of a lost member. Other nodes wait for `recovery`, and then continue the job without the lost ones.
+"""
+
+from __future__ import annotations
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.membership.state import MembershipEnd
+
+
+def note_lost(job: Job, now: float) -> Job:
+    """Return the job with `lost_at` set if its last node is gone and members were lost by silence."""
+    if job.nodes or job.lost_at is not None or job.ending is not None or job.round is None:
+        return job
+    if not any(end is MembershipEnd.LOST for end in job.round.given_up.values()):
+        return job
+    return replace(job, lost_at=now)
+
+
+def for_newcomer(job: Job) -> Job:
+    """Return the job as a new launcher must see it: if all its nodes are silent, they count as lost."""
+    return replace(job, nodes=Map(), lost_at=job.silence.noticed_at) if job.is_wholly_silent else job
+
+
+def may_return(job: Job, now: float) -> bool:
+    """Return whether the job is kept for its lost nodes and for others that continue it.
+
+    Rule "Lost nodes": If all nodes of a job are silent or lost, the job stays theirs for a minute.
+    Why: They may be cut off from the daemon only, and their workers still train.
+    Checked in tests/daemon/unit/core/membership/test_lost.py.
+    """
+    return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_max_s
+
+
+def expected(job: Job, now: float) -> bool:
+    """Return whether a job of another submission must also wait for the lost nodes."""
+    return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_s
+
+
+def admitted(job: Job, uid: NodeUid, name: str, now: float) -> Job:
+    """Return the job before this node is admitted. A lost member, or its replacement by name, ends the wait. Another
+    node starts the wait."""
+    if job.lost_at is None or job.round is None:
+        return job
+    if uid in job.round.index or name in _lost_names(job):
+        return replace(job, lost_at=None, hold_until_at=None)
+    if job.nodes or not may_return(job, now):
+        return job  # the wait counts from the first node that arrived
+    return replace(job, hold_until_at=now + job.spec.timing.recovery_s)
+
+
+def release(job: Job, now: float) -> Job:
+    """Return the job with the wait for lost nodes ended, if it is time."""
+    if job.hold_until_at is None or now < job.hold_until_at:
+        return job
+    return replace(job, hold_until_at=None)
+
+
+def _lost_names(job: Job) -> set[str]:
+    round_ = job.round
+    assert round_ is not None
+    return {round_.seat_of(uid).name for uid, end in round_.given_up.items() if end is MembershipEnd.LOST}

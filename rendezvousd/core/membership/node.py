@@ -1,0 +1,273 @@
+"""What a node reports (`NodeReport`), and what the job keeps of it (`Node`)."""
+
+from __future__ import annotations
+
+import enum
+from typing import NewType
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.common.model import (
+    Hang,
+    Health,
+    JobWatermark,
+    LateSeat,
+    OnDaemonLoss,
+    RoundUid,
+    StopPromise,
+    WorkerGroupPhase,
+)
+from rendezvousd.common.program import Program
+from rendezvousd.common.services import Need
+from rendezvousd.common.vitals import Description
+from rendezvousd.core.membership.census import NO_ENTRY, Call, Entry
+from rendezvousd.core.membership.command import Command
+from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.job_spec import JobSpec
+from rendezvousd.core.membership.lineup import Part
+from rendezvousd.core.work import Work
+
+NodeUid = NewType("NodeUid", str)
+
+
+class NodeSpec(Struct, frozen=True, kw_only=True, gc=False):
+    """Options that may differ between nodes."""
+
+    slots: int = 1
+    role: str = ""  # of a service, its name
+    node_rank: int | None = None
+    topology: str = ""
+    stop_grace_s: float = 30.0
+    is_service: bool = False
+
+    @property
+    def part(self) -> Part:
+        return Part(self.is_service, self.role)
+
+
+class Failure(Struct, frozen=True, kw_only=True):
+    """How one worker process failed."""
+
+    rank: int
+    local_rank: int = 0
+    exit_code: int = 1
+    signal: int = 0
+    text: str = ""
+    age_s: float = 0.0  # from the end of the process to the first report of it
+    likely_secondary: bool = False
+    kind: str = ""
+    pid: int = 0  # for people
+    ended_unix_ms: int = 0  # for people; by the clock of its node
+    preceding: str = ""  # the lines of its stderr before the traceback, for the page
+    at_start: bool = False  # the job has trained before, and this worker has not got that far
+
+
+class Assignment(Struct, frozen=True, kw_only=True, gc=False):
+    """The assignment that a node received for a round, as the node returns it."""
+
+    group_rank: int
+    group_size: int
+    first_rank: int
+    slots: int
+    world_size: int
+    role_first_rank: int
+    role_world_size: int
+    restart_count: int
+    master_addr: str
+    master_port: int
+    master_offer_id: str
+    host_seat: int = 0  # see Round
+
+
+class WorkerGroupStatus(Struct, frozen=True, kw_only=True, gc=False):
+    """The one round that a node's processes belong to, or belonged to."""
+
+    round_uid: RoundUid
+    round: int
+    phase: WorkerGroupPhase
+    alive: int = 0
+    failures: tuple[Failure, ...] = ()
+    master_unreachable: bool = False
+    store_lost: bool = False
+    assignment: Assignment | None = None
+    hang: Hang | None = None  # None: no worker hangs, as far as the node knows
+
+
+class Offer(Struct, frozen=True, kw_only=True, gc=False):
+    """A node's promise that no process on it acts in `after` or an earlier round, and that this store is new."""
+
+    offer_id: str
+    after: RoundUid
+    address: str
+    port: int
+    mover_port: int = 0  # 0: the node can be no partner
+
+
+NO_PROMISE = StopPromise(0)
+
+
+class Drain(Struct, frozen=True):
+    """A node wants to leave after an agreed stop."""
+
+    reason: str
+    grace_s: float  # for the workers to save their state
+
+
+class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
+    """The whole actual state of a node, as it sent it."""
+
+    uid: NodeUid
+    name: str
+    job_spec: JobSpec
+    spec: NodeSpec
+    needs: tuple[Need, ...] = ()
+    submission: str = ""
+    exclusive: bool = False  # the user set the submission, or did not set the run id: see admit.kept_apart
+    entry: str = ""  # digest of the script and its arguments; empty: unknown
+    command: Command | None = None  # None: unknown
+    release: str = ""  # empty: unknown
+    rescue_wire: int = 0  # see Spec in rendezvous.proto
+    in_process: bool = False  # the same
+    host: str = ""  # the address that it connects from; empty: unknown
+    token: str = ""  # the name of its token; empty: the daemon requires none
+    user: int | None = None  # the uid of its connection; None: unknown, or it does not count
+    is_admin: bool = False  # that is the daemon's user or root
+    machine: str = ""  # the name of its host for a scheduler; empty: unknown
+    resumed: bool = False  # a daemon served it before
+    uptime_s: float = 0.0  # how long its launcher has been running
+    lease_s: float = 0.0  # the last lease that it received; 0: none
+    watermark: JobWatermark = JobWatermark()
+    worker_group: WorkerGroupStatus | None = None
+    offer: Offer | None = None
+    leaving: str | None = None  # the reason
+    drain: Drain | None = None
+    promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
+    reached: Map[str, bool] | None = None  # replies to a PeerCheck, by offer id; None: it gives none
+    work: Work | None = None  # None: it reports none
+    health: Health | None = None  # None: it checks nothing
+    description: Description = frozenset()  # empty: as before, or unknown
+    paths: bytes = b""  # for other nodes, as the protocol has them; empty: as before, or unknown
+    outcome_seen: str = ""  # uid of the ended job whose outcome it has read
+    hosts_daemon: bool = False  # its launcher has started this daemon
+    unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether its job has one node, whose workers may live without a daemon."""
+        has_peers = self.job_spec.max_nodes > 1 or self.needs or self.spec.is_service
+        return not has_peers and self.job_spec.on_daemon_loss is OnDaemonLoss.CONTINUE
+
+    def started_at(self, now: float) -> float | None:
+        """Return when the launcher was started, if this is its first report to any job."""
+        return None if self.watermark.job_uid else now - self.uptime_s
+
+
+class OfferState(enum.Enum):
+    """Whether a node is ready for the next round. Derived from its last report, see counts.offer_state."""
+
+    RUNNING = "running"  # a member of the running round; its processes may act
+    BUSY = "busy"  # it has processes that must stop
+    UNREADY = "unready"  # no process is alive, and it has no valid offer yet
+    READY = "ready"  # it has a valid offer
+
+
+class Departure(Struct, frozen=True, kw_only=True):
+    """Why a node left for good or was removed."""
+
+    by: str
+    reason: str
+    exit_code: int = 0
+    removed: bool = False
+    order: int = 0  # number of departures before it; the oldest are dropped first
+
+
+class Node(Struct, frozen=True, kw_only=True, gc=False):
+    """One admitted launcher process."""
+
+    uid: NodeUid
+    name: str
+    arrival: int  # number of nodes that this job admitted before it
+    spec: NodeSpec
+    worker_group: WorkerGroupStatus | None = None
+    offer: Offer | None = None
+    leaving: Departure | None = None
+    drain: Departure | None = None  # how it leaves after an agreed stop
+    promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
+    outcome_seen: bool = False
+    # For warnings. Each node reports these again to a new leader, so they are not stored.
+    submission: str = ""
+    entry: str = ""
+    command: Command | None = None
+    host: str = ""
+    machine: str = ""
+    release: str = ""  # as in NodeReport; not stored
+    rescue_wire: int = 0  # the same
+    in_process: bool = False  # the same
+    started_at: float | None = None  # the same
+    hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
+    inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
+    reached: Map[str, bool] | None = None  # as in NodeReport; not stored
+    work: Work | None = None  # the same
+    description: Description = frozenset()  # the same
+    paths: bytes = b""  # the same
+    health: Health | None = None  # only its domain is stored: a node without a new report has no offer either
+    cooling_until_at: float | None = None  # the end of its pause
+    sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
+    unreachables: int = 0  # rounds in a row in which it could not reach the bootstrap store
+    # derived by counts.update_node:
+    offer_state: OfferState = OfferState.UNREADY
+    member: bool = False  # it has a seat of the last round
+    unfit: str = ""  # the health checks that keep it from a seat
+    is_outside: bool = False  # it is ready, but its script differs from that of the job
+    counted: Entry = NO_ENTRY  # in the job's census
+    state_at: float = 0.0  # when it got this offer state
+    due_at: float | None = None  # when it must have changed its offer state
+    overdue: bool = False  # it did not change in time; no other node waits for it
+
+    @property
+    def alive(self) -> int:
+        """The number of processes that the node last reported as alive."""
+        return self.worker_group.alive if self.worker_group is not None else 0
+
+    @property
+    def usable(self) -> bool:
+        """Whether the node can get a seat in the next round."""
+        is_barred = self.overdue or self.unfit or self.is_outside
+        return self.leaving is None and self.cooling_until_at is None and not is_barred
+
+    @property
+    def program(self) -> Program | None:
+        """What is compared with the other nodes. None: nothing."""
+        program = None if self.work is None else self.work.program
+        return None if program is None or program.is_free else program
+
+    @property
+    def call(self) -> Call | None:
+        """None: its arguments are unknown, or may differ from those of the others."""
+        command = self.command
+        return Call(self.spec.role, command.script, command.arguments) if command and command.arguments else None
+
+    @property
+    def key(self) -> Host:
+        """The key of its record in the ledger."""
+        return Host(self.name, self.machine)
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether it has a saved step that it cannot hand over."""
+        return self.work is not None and self.work.recap is not None and self.work.recap.is_stranded
+
+    @property
+    def late_seat(self) -> LateSeat | None:
+        return None if self.work is None else self.work.late_seat
+
+    @property
+    def gets_ready(self) -> bool:
+        """Whether it lacks workers, and can start them without a round."""
+        return self.work is not None and self.work.late_seat is not None and not self.work.late_seat.is_ready
+
+    @property
+    def domain(self) -> str:
+        """The name of the nodes that are well connected with it; empty: unknown."""
+        return (self.health is not None and self.health.domain) or self.spec.topology

@@ -1,0 +1,49 @@
+"""Which services of a round are not ready yet, and what they have printed. See membership.services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rendezvousd.common.services import ServiceState
+from rendezvousd.common.text import age_text
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.round import Round
+
+
+def state_of(job: Job, round_: Round, seat: Seat) -> ServiceState:
+    """Return what is known of this service in this round."""
+    node = job.nodes.get(seat.uid)
+    state = None if node is None or node.work is None else node.work.service
+    if state is None:
+        return ServiceState()
+    return state if state.round == round_.number else ServiceState(has_check=state.has_check)
+
+
+def unready(job: Job, round_: Round) -> Iterator[Seat]:
+    """Yield the services that the trainers wait for. One that this daemon has not heard yet may have a check."""
+    for seat in round_.services:
+        state = state_of(job, round_, seat)
+        node = job.nodes.get(seat.uid)
+        if (state.has_check and not state.is_ready) or (node is not None and node.inherited):
+            yield seat
+
+
+def is_awaited(job: Job) -> bool:
+    return job.running is not None and any(unready(job, job.running))
+
+
+def awaited(job: Job) -> str:
+    """Return what the trainers of the running round wait for. Empty: nothing."""
+    round_ = job.running
+    if round_ is None or not (seats := list(unready(job, round_))):
+        return ""
+    state = state_of(job, round_, seats[0])
+    others = f" (and {len(seats) - 1} more)" if len(seats) > 1 else ""
+    age = f", which started {age_text(state.age_s)} ago" if state.round else ""
+    last_line = f"; its last line: {state.last_line}" if state.last_line else ""
+    return f"{named(seats[0])}{others}{age}{last_line}"
+
+
+def named(seat: Seat) -> str:
+    return f"service {seat.role} on {seat.name}"

@@ -1,0 +1,62 @@
+"""What a leader has reported about a job, and the job's record lacks. It is stored with the history (History)."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from immutables import Map
+from msgspec import Struct
+from msgspec.structs import replace
+
+from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, STALL, Alert
+from rendezvousd.core.failures.streak import Streak
+from rendezvousd.core.job import Job
+
+ODD_MAX = 64  # nodes whose differences are kept
+# Only the leader that has raised one of these would notice its end. The next one raises it again if it still applies.
+_FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, STALL, GRADIENTS})
+
+
+class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of JobWork and JobVitals with the same names."""
+
+    went_back: str = ""
+    went_back_round: int = 0
+    went_back_steps: tuple[int, int] | None = None
+    rescue_from: str = ""
+    alerts: tuple[Alert, ...] = ()
+    over: tuple[str, ...] = ()
+    odd: tuple[tuple[str, str], ...] = ()
+    streak: Streak | None = None  # only what explains an ended job. The nodes of a live one return all of it
+
+
+def findings_of(job: Job) -> Findings:
+    """Return what the next leader needs to show this job alike."""
+    streak = job.work.streak
+    return Findings(
+        went_back=job.work.went_back,
+        went_back_round=job.work.went_back_round,
+        went_back_steps=job.work.went_back_steps,
+        rescue_from=job.work.rescue_from,
+        alerts=job.vitals.alerts,
+        over=tuple(sorted(job.vitals.over)),
+        odd=tuple(islice(job.vitals.odd.items(), ODD_MAX)),
+        streak=None
+        if job.ending is None
+        else Streak(round=streak.round, sightings=streak.sightings, tries=streak.tries),
+    )
+
+
+def with_findings(job: Job, findings: Findings) -> Job:
+    """Return a stored job with the findings of the last leader. If nodes report one again, it makes no second event."""
+    work = replace(
+        job.work,
+        went_back=findings.went_back,
+        went_back_round=findings.went_back_round,
+        went_back_steps=findings.went_back_steps,
+        rescue_from=findings.rescue_from,
+        streak=job.work.streak if findings.streak is None or job.ending is None else findings.streak,
+    )
+    over = _FOLLOWED.intersection(alert.kind for alert in findings.alerts).union(findings.over)
+    vitals = replace(job.vitals, alerts=findings.alerts, over=over, odd=Map(findings.odd))
+    return replace(job, work=work, vitals=vitals)

@@ -1,0 +1,49 @@
+"""Note what was rescued of each round, and explain it to people (Going back, History)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.common.model import HAS_SNAPSHOTS, Rescued
+from rendezvousd.core.job import Job
+
+ROUNDS_MAX = 16  # a round that goes back asks for the last one with steps
+NO_SURVIVOR = "no surviving worker was in a training that can be rescued"
+
+
+def note(job: Job, number: int, reported: Rescued) -> Job:
+    """Return the job after the report of a node with `--rescue` about this round. A rescue counts before a write that
+    has failed, and that before the reason of a node that had nothing to write."""
+    rounds = job.work.rescued
+    if number in rounds and _weight(reported) <= _weight(rounds[number]):
+        return job
+    rounds = rounds.set(number, reported)
+    return replace(
+        job, work=replace(job.work, rescued=rounds if len(rounds) <= ROUNDS_MAX else rounds.delete(min(rounds)))
+    )
+
+
+def _weight(it: Rescued) -> tuple[bool, int, bool, bool]:
+    return it.saved, it.step, it.was_tried, bool(it.why_not)
+
+
+def describe(job: Job, number: int) -> str:
+    """Return what was rescued of this round, which is over. Empty: the job has no `--rescue`, or it is not known."""
+    if (it := job.work.rescued.get(number)) is None:
+        return ""
+    if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.work.ended_round == number:
+        return "its training had ended"
+    if not it.saved and it.why_not == HAS_SNAPSHOTS:
+        return "its last saved step is in the nodes' memory"
+    if not it.saved:
+        return f"nothing was rescued: {it.why_not or NO_SURVIVOR}"
+    reached = job.work.reached  # all workers have finished the step of an agreed stop
+    step = it.step or (reached.step if reached is not None and reached.round == number else 0)
+    place = " in the nodes' memory" if it.why_not == HAS_SNAPSHOTS else ""
+    return f"step {step} was rescued{place}" if step else f"its last step was rescued{place}"
+
+
+def note_ended_round(job: Job, number: int) -> Job:
+    """Remember that the last step of round `number` has ended a training, so that round had nothing to rescue."""
+    is_new = job.work.ended_round < number <= job.watermark.round
+    return replace(job, work=replace(job.work, ended_round=number)) if is_new else job

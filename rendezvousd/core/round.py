@@ -1,0 +1,95 @@
+"""One round of a job. Like `Job`, it has fields of several folders."""
+
+from __future__ import annotations
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.common.model import RoundUid
+from rendezvousd.core.diagnosis.excuses import Seen
+from rendezvousd.core.diagnosis.ring import Ring
+from rendezvousd.core.membership.cause import Cause
+from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.membership.state import MembershipEnd, Seat
+from rendezvousd.core.rescue.pairing import Pairing
+
+
+class HangCheck(Struct, frozen=True, kw_only=True):
+    """The daemon's request to all nodes of a round to find out what their workers do."""
+
+    number: int = 0  # 0: there was none in this round
+    due_at: float | None = None  # when it ends without the missing replies; None: it has ended
+    replies: Map[NodeUid, None] = Map()
+    next_at: float | None = None  # when the next one begins, if workers may still hang
+    is_second: bool = False  # the one before had too little evidence
+    awaited: Map[int, Seen] = Map()  # by rank: what the one before has found
+
+
+class StopPlan(Struct, frozen=True, kw_only=True):
+    """The agreed stop of a round (see scaling.agreed_stop)."""
+
+    cause: Cause  # why the round breaks when its workers have stopped
+    grace_s: float
+    until_at: float  # the end of the grace
+    call: int = 0  # the call of should_stop() at which all workers stop; 0: not agreed yet
+
+
+class Round(Struct, frozen=True, kw_only=True):
+    """One formed world: its nodes with their ranks, and what is known of its end."""
+
+    uid: RoundUid
+    number: int
+    seats: tuple[Seat, ...]  # of the nodes that train, by group rank
+    services: tuple[Seat, ...] = ()  # their numbers continue those of `seats`, and are no ranks
+    index: Map[NodeUid, int]  # the position of each member in `members`, which is the group rank of one that trains
+    world_size: int
+    restart_count: int
+    sealed_at: float
+    admitted: bool  # it has a node that was not in the round before
+    given_up: Map[NodeUid, MembershipEnd] = Map()  # seats given up, for this round and the next
+    ends: Map[NodeUid, MembershipEnd] = Map()
+    causes: tuple[Cause, ...] = ()  # why it broke, the most likely cause first; bounded
+    unreachable: frozenset[NodeUid] = frozenset()  # members that could not reach the bootstrap store
+    broken_at: float | None = None
+    final: bool = False  # the end of every member is known, and the cause is fixed
+    done: int = 0  # nodes that train, and have succeeded before it broke
+    stop: StopPlan | None = None  # while its workers stop between two steps
+    notice: str = ""  # warnings for the users of all nodes, one on each line
+    # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
+    # nothing.
+    host_seat: int = 0
+    scripts: tuple[str, ...] = ()  # not stored: nodes compare theirs when the round begins
+    alike_roles: tuple[str, ...] = ()  # not stored: nodes keep their part
+    ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
+    pairing: Pairing = Pairing()  # not stored: nodes keep their part, and the key is a secret
+    hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
+    outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
+
+    @property
+    def master(self) -> Seat:
+        return self.seats[0]
+
+    @property
+    def members(self) -> tuple[Seat, ...]:
+        return self.seats + self.services
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the end of every member is known."""
+        return len(self.ends) >= len(self.index)
+
+    def seat_of(self, uid: NodeUid) -> Seat:
+        at = self.index[uid]
+        return self.seats[at] if at < len(self.seats) else self.services[at - len(self.seats)]
+
+    def is_service(self, uid: NodeUid) -> bool:
+        return self.index.get(uid, 0) >= len(self.seats)
+
+    def trainers_in(self, marks: Map[NodeUid, MembershipEnd]) -> int:
+        """Return how many nodes that train are in `ends` or in `given_up`."""
+        return len(marks) - sum(seat.uid in marks for seat in self.services)
+
+    @property
+    def cause(self) -> Cause | None:
+        """Why the round broke, as far as it is known. None while it runs."""
+        return self.causes[0] if self.causes else None

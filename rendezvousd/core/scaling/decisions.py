@@ -1,0 +1,92 @@
+"""Keep what operators have decided, across daemons and for launchers that come back (Decisions last)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.node import Node, NodeReport
+from rendezvousd.core.settings import Limits
+
+
+def note_options(job: Job) -> Job:
+    """Return the job whose present options an operator has just set."""
+    return replace(job, work=replace(_with(job, steered=_steered(job)).work, has_learned_options=False))
+
+
+def note_removal(job: Job, node: Node, by: str, reason: str) -> Job:
+    others = (removal for removal in job.work.decisions.removals if removal.node_name != node.name)
+    removal = Removal(node_name=node.name, text=f"{by}: {reason}" if reason else by)
+    return _with(job, removals=(*others, removal)[-REMOVALS_KEPT:])
+
+
+def note_store(job: Job) -> Job:
+    return job if job.work.decisions.has_store else _with(job, has_store=True)
+
+
+def inherit(job: Job, old: Job) -> Job:
+    """Return a new job with what its launchers must know of the job before it."""
+    cause = None if old.ending is None else old.ending.cause
+    closed = cause.text if cause is not None and cause.kind is CauseKind.OPERATOR else ""
+    removals = old.work.decisions.removals if old.ending is None else ()
+    return _with(job, closed=closed, removals=removals) if closed or removals else job
+
+
+def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
+    """Return the job with the decisions that this node has kept, if they are newer.
+
+    Rule "Decisions last": Nodes keep the options that an operator has set, and return them to the next daemon. Options
+    that this daemon has stored, or has got from an operator, come first.
+    Why: A job outlives a daemon without memory, and would otherwise fail at its old `--max-restarts`.
+    Checked in tests/daemon/sim/test_decisions.py.
+    """
+    if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
+        return job
+    if job.lineup.awaits_options:
+        return job
+    kept = report.work.decisions
+    if kept.number <= job.work.decisions.number:
+        return note_store(job) if kept.has_store else job
+    kept = replace(kept, has_store=kept.has_store or job.work.decisions.has_store)
+    steered = kept.steered
+    if job.submitted is not None and not job.work.has_learned_options:
+        kept = replace(kept, steered=_steered(job))
+    elif steered is not None and _fits(job, steered, limits):
+        spec = replace(
+            job.spec,
+            min_nodes=steered.min_nodes,
+            max_nodes=steered.max_nodes,
+            max_restarts=steered.max_restarts,
+            target_nodes=steered.target_nodes,
+            scale_grace_s=steered.grace_ms / 1000,
+        )
+        job = replace(job, spec=spec, submitted=job.agreed, work=replace(job.work, has_learned_options=True))
+    return replace(job, work=replace(job.work, decisions=kept))
+
+
+def are_kept(job: Job) -> bool:
+    """Return whether a node of this job would return the decisions to the next daemon."""
+    return any(node.work is not None for node in job.nodes.values())
+
+
+def _fits(job: Job, steered: Steered, limits: Limits) -> bool:
+    sizes = (steered.min_nodes, steered.target_nodes or steered.max_nodes, steered.max_nodes)
+    is_ordered = 1 <= sizes[0] <= sizes[1] <= sizes[2] <= limits.nodes_per_job
+    return is_ordered and not any(size % job.spec.unit for size in sizes)
+
+
+def _steered(job: Job) -> Steered:
+    return Steered(
+        min_nodes=job.spec.min_nodes,
+        max_nodes=job.spec.max_nodes,
+        max_restarts=job.spec.max_restarts,
+        target_nodes=job.spec.target_nodes,
+        grace_ms=round(job.spec.scale_grace_s * 1000),
+    )
+
+
+def _with(job: Job, **changes: object) -> Job:
+    decisions: Decisions = replace(job.work.decisions, number=job.work.decisions.number + 1, **changes)
+    return replace(job, work=replace(job.work, decisions=decisions))

@@ -1,0 +1,38 @@
+"""Limit the sizes of a job's rounds to those at which its trainer keeps the global batch (Global batch)."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec.structs import replace
+
+from rendezvousd.core.job import Job
+from rendezvousd.core.round import Round
+
+
+def note_world_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:
+    """A refusal is remembered, because the workers of the next round would offer that size again."""
+    if refuses:
+        job = replace(job, work=replace(job.work, refused_counts=job.work.refused_counts | {len(round_.seats)}))
+    return replace(job, work=replace(job.work, node_counts=node_counts(job, round_, multiple_of, divisor_of)))
+
+
+def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> tuple[int, ...]:
+    """Return the numbers of nodes that give a world size at which the workers can train. Empty: the daemon cannot
+    help, so the workers fail at a wrong size. Either nodes have different numbers of workers, or `--nnodes` has no
+    such number.
+
+    Rule "Global batch": If workers report that they can continue their training only at some world sizes, each round
+    has such a size, and the other nodes are spares. Workers that refuse a size use no restart.
+    Why: A trainer that reads its step with another global batch skips or repeats samples.
+    Checked in tests/daemon/unit/core/scaling/test_work.py.
+    """
+    slots, options = round_.master.slots, job.agreed
+    if round_.world_size != slots * len(round_.seats) or divisor_of % slots:
+        return ()
+    most = divisor_of // slots
+    divisors = {it for low in range(1, math.isqrt(most) + 1) if not most % low for it in (low, most // low)}
+    counts = sorted(
+        it for it in divisors - job.work.refused_counts if not it % options.unit and not it * slots % multiple_of
+    )
+    return tuple(counts) if any(options.min_nodes <= it <= options.max_nodes for it in counts) else ()

@@ -1,0 +1,132 @@
+"""Keep the checkpoints of a job, and put its planned changes right after one (Grow after a save, Stop after a save).
+
+    a change is due → the members report what is unsaved → one has just saved, and none is saving → the round breaks
+
+Often only one node sees the saves. Its workers pause at their next step, until the round breaks.
+"""
+
+from __future__ import annotations
+
+import math
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Unsaved, comes_too_late
+from rendezvousd.common.model import Grow
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.membership.node import Node
+from rendezvousd.core.scaling import growth
+from rendezvousd.core.work import SaveAnswers, Work
+
+# The limits of a wait for the first save. Most scripts that save at all have done so by the upper one.
+FIRST_WAIT_MIN_S = 120.0
+FIRST_WAIT_MAX_S = 900.0
+
+
+def note(job: Job, node: Node, work: Work, before: Work | None, now: float) -> Job:
+    """Return the job with what this node has reported of its checkpoints. `before`: what it had reported."""
+    if work.checkpoints != NO_CHECKPOINTS:
+        known = job.work.checkpoints.merge(work.checkpoints)
+        job = job if known == job.work.checkpoints else replace(job, work=replace(job.work, checkpoints=known))
+    answers, group = job.work.save_answers, node.worker_group
+    if work.unsaved == (None if before is None else before.unsaved) or group is None or group.round < answers.round:
+        return job
+    if group.round > answers.round:
+        answers = SaveAnswers(round=group.round)
+    return replace(job, work=replace(job.work, save_answers=_with_answer(answers, node.uid, work.unsaved, now)))
+
+
+def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: float) -> SaveAnswers:
+    def mark(uids: Map[str, None], applies: bool) -> Map[str, None]:
+        return uids.set(uid, None) if applies else uids.set(uid, None).delete(uid)
+
+    answer = unsaved or Unsaved()
+    return replace(
+        answers,
+        answering=mark(answers.answering, unsaved is not None),
+        saving=mark(answers.saving, answer.is_saving),
+        saved=mark(answers.saved, answer.is_saved),
+        hurried=mark(answers.hurried, answer.cannot_wait),
+        since_at=answers.since_at if unsaved is None else max(answers.since_at, now - answer.seconds),
+        stop_s=max(answers.stop_s, answer.stop_s),
+        notice_at=min(answers.notice_at, now + (answer.notice_s or math.inf)),
+    )
+
+
+def is_saved(job: Job) -> bool:
+    """Return whether the workers of the last round have just finished a checkpoint."""
+    answers = job.work.save_answers
+    return job.round is not None and answers.round == job.round.number and bool(answers.saved) and not answers.saving
+
+
+def _at_stake(job: Job) -> SaveAnswers | None:
+    """Return the answers of the running round. None: a break would lose nothing that a wait could keep."""
+    round_, answers = job.running, job.work.save_answers
+    if round_ is None or round_.done or answers.round != round_.number or not answers.answering or job.silence.nodes:
+        return None
+    return None if is_saved(job) else answers
+
+
+def growth_until_at(job: Job) -> float | None:
+    """Return until when the nodes that could join wait for a save. None: they do not.
+
+    Rule "Grow after a save": A job with unsaved steps grows after its next checkpoint, unless repeating them takes its
+    members less time in all than the new nodes would wait. If it has never saved, they wait for as long as it had
+    trained at their arrival, within limits.
+    Why: A join would discard up to a whole interval between two checkpoints.
+    Checked in tests/daemon/unit/core/scaling/test_saves.py.
+    """
+    answers, change, round_ = _at_stake(job), job.work.change, job.running
+    if answers is None or change is None or round_ is None or job.waiting_at is None or not change.grows:
+        return None
+    if job.spec.grow is Grow.NOW or job.spec.scale_grace_s:  # the stop has the grace of `rdzvctl scale`
+        return None
+    if (newest := job.work.checkpoints.newest) is None:
+        return job.waiting_at + _blind_wait_s(job.work.streak.trained_s + job.waiting_at - answers.since_at)
+    unsaved_s = change.asked_at - answers.since_at
+    is_cheaper = unsaved_s * len(round_.seats) < (newest.interval_s - unsaved_s) * growth.joining(job)
+    if is_cheaper and not answers.saving:
+        return None
+    return max(answers.since_at + 2 * newest.interval_s, change.asked_at + _blind_wait_s(unsaved_s))
+
+
+def _blind_wait_s(unsaved_s: float) -> float:
+    """Return the wait for a save whose time is not known. The script may save no more."""
+    return min(max(unsaved_s, FIRST_WAIT_MIN_S), FIRST_WAIT_MAX_S)
+
+
+def stop_until_at(job: Job) -> float | None:
+    """Return until when the agreed stop of workers that cannot stop by themselves waits for a save. None: it does not.
+
+    Rule "Stop after a save": A stop with a grace waits for the script's next checkpoint, unless that is known to come
+    too late, or the script handles SIGTERM. The wait leaves the workers their `--shutdown-timeout`.
+    Why: The grace is the time that an operator or a provider has given to keep the work.
+    Checked in tests/daemon/unit/core/scaling/test_saves.py.
+    """
+    answers, round_, counts = _at_stake(job), job.running, job.counts
+    if answers is None or round_ is None or round_.stop is None or answers.hurried:
+        return None
+    if counts.promised > counts.refused:
+        return None  # workers that have promised stand still, so no save will come
+    if round_.stop.cause.kind is CauseKind.GROWTH and not job.spec.scale_grace_s:
+        return None  # that has had its wait
+    until_at = min(round_.stop.until_at, answers.notice_at) - answers.stop_s
+    newest = job.work.checkpoints.newest
+    is_known = newest is not None and counts.promised >= len(round_.seats) and not answers.saving
+    if is_known and newest is not None and comes_too_late(newest.interval_s, 0.0, until_at - answers.since_at):
+        return None
+    return until_at
+
+
+def awaited(job: Job) -> str:
+    """Return the change that waits for a save, for people. Empty: none does."""
+    round_, change = job.running, job.work.change
+    if round_ is not None and round_.stop is not None and job.counts.refused and stop_until_at(job) is not None:
+        return f"the workers stop after the script's next checkpoint: {round_.stop.cause.text}"
+    if change is None or change.waits or growth_until_at(job) is None:
+        return ""
+    count = growth.joining(job)
+    joins = "1 more node joins" if count == 1 else f"{count} more nodes join"
+    return f"{joins} after the script's next checkpoint (at once with `rdzvctl restart` or --rdzv-conf=grow=now)"

@@ -1,0 +1,53 @@
+"""What operators may change of a job (Steer)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.core.events import OptionsChanged
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.admit import nnodes
+from rendezvousd.core.membership.breaking import give_up_surplus
+from rendezvousd.core.membership.cause import Cause, CauseKind
+from rendezvousd.core.scaling import decisions
+from rendezvousd.core.scaling.agreed_stop import want
+from rendezvousd.core.scaling.resize import has_surplus
+from rendezvousd.core.scaling.state import GrowthBackoff
+
+
+def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
+    """Return the job with the options that an operator has set. Nodes are still compared with the options that the job
+    was submitted with. If the running round has more nodes than allowed now, its last nodes become spares: see
+    scaling.resize.
+
+    Rule "Steer": An operator may change `--nnodes` and `--max-restarts` of a live job. New nodes are still compared
+    with the options that the job was submitted with. If a round has too many nodes, its last ones become spares.
+    Why: The launch scripts of a job cannot be changed while it runs.
+    Checked in tests/daemon/unit/core/scaling/test_steering.py.
+    """
+    submitted = job.submitted if job.submitted is not None else job.spec
+    spec = replace(
+        job.spec,
+        min_nodes=event.min_nodes,
+        max_nodes=event.max_nodes,
+        max_restarts=event.max_restarts,
+        target_nodes=event.target_nodes,
+        scale_grace_s=event.scale_grace_s,
+    )
+    if event.target_nodes not in (0, job.spec.target_nodes):  # the operator wants this now
+        waiting_at = None if job.waiting_at is None else now
+        job = replace(job, backoff=GrowthBackoff(short_rounds=job.backoff.short_rounds), waiting_at=waiting_at)
+    job = decisions.note_options(replace(job, spec=spec, submitted=submitted))
+    if job.running is None or not has_surplus(job):
+        return give_up_surplus(job, now)
+    if job.running.stop is not None and spec.scale_grace_s > 0:  # this grace may end sooner
+        return want(job, Cause(kind=CauseKind.OPERATOR, at=now, text=describe(event)), spec.scale_grace_s, now)
+    return replace(job, work=replace(job.work, steered=describe(event)))
+
+
+def describe(event: OptionsChanged) -> str:
+    """Return who has changed what, for people."""
+    target = f", a target of {event.target_nodes} nodes" if event.target_nodes else ""
+    nodes = nnodes(event.min_nodes, event.max_nodes)
+    text = f"{event.by} set --nnodes={nodes}{target} and --max-restarts={event.max_restarts}"
+    return f"{text}: {event.reason}" if event.reason else text

@@ -1,0 +1,103 @@
+"""Choose the launcher that acts on the events of a job, and collect what it must know (Notifier)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.common.hosts import REPORTS_END, Hosts, LostHost, host_of
+from rendezvousd.common.notices import OUTAGE_S
+from rendezvousd.core.failures import verdicts
+from rendezvousd.core.job import Job
+from rendezvousd.core.membership.node import Node, NodeReport, NodeUid
+from rendezvousd.core.status.state import Loss
+
+LOSSES_KEPT = 32
+LOSS_SHOWN_S = 60.0  # far longer than a heartbeat
+
+
+def note(job: Job, uid: NodeUid) -> Job:
+    """Return the job in which this node is the notifier, if it is fitter for that than the present one.
+
+    Rule "Notifier": One launcher runs the command of `--on-event`. It keeps that task until it is lost, or a sounder
+    one is there.
+    Why: A person wants one message, and a bad host may be unable to send it.
+    Checked in tests/daemon/sim/test_bad_hosts.py.
+    """
+    node = job.nodes.get(uid)
+    if node is None or node.work is None or not node.work.duties or job.ending is not None:
+        return job
+    is_better = not job.work.notifier_flaws or _flaws(job, node) < job.work.notifier_flaws
+    return _choose(job, node) if is_better else job
+
+
+def note_end(job: Job, report: NodeReport) -> Job:
+    """Return the job that knows which launcher reports its end, so that the ones that leave later do not repeat it."""
+    if report.work is not None and report.work.duties & REPORTS_END and not job.work.end_reporter:
+        return replace(job, work=replace(job.work, end_reporter=report.uid))
+    if job.work.end_reporter and report.leaving is None:
+        return replace(job, work=replace(job.work, end_reporter=""))
+    return job
+
+
+def settle(job: Job) -> Job:
+    """Return the job with another notifier, if that is gone or has got a flaw. Only then it looks at every node."""
+    if not job.work.notifier_flaws or job.ending is not None:
+        return job
+    node = job.nodes.get(NodeUid(job.work.notifier))
+    if node is not None and _flaws(job, node) <= job.work.notifier_flaws:
+        return job
+    able = (other for other in job.nodes.values() if other.work is not None and other.work.duties)
+    best = min(able, key=lambda other: (_flaws(job, other), other is not node, other.arrival), default=None)
+    return _choose(job, best)
+
+
+def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
+    lean = Node(uid=node.uid, name=node.name, arrival=node.arrival, spec=node.spec, machine=node.machine)
+    return replace(job, losses=(*job.losses, Loss(lean, why, now))[-LOSSES_KEPT:])
+
+
+def for_nodes(job: Job, now: float) -> Hosts:
+    if not job.work.notifier:
+        return Hosts(bad=tuple(case.verdict for case in job.hosts.cases), cleared=job.hosts.cleared)
+    has_others = any(node.uid != job.work.notifier and node.leaving is None for node in job.nodes.values())
+    has_others = has_others or job.work.end_reporter not in ("", job.work.notifier)
+    return replace(for_messages(job, now), notifier_uid=job.work.notifier, has_others=has_others)
+
+
+def for_messages(job: Job, now: float) -> Hosts:
+    """Return what a command of `--on-event` must know about the hosts."""
+    streak = job.work.streak
+    lasts = streak.outage is not None and streak.age_s - streak.outage.began_s >= OUTAGE_S
+    return Hosts(
+        bad=tuple(case.verdict for case in job.hosts.cases),
+        cleared=job.hosts.cleared,
+        lost=tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S),
+        outage=verdicts.describe_outage(job, now) if job.work.retry_at is not None and lasts else "",
+        silent=_silent_machines(job),
+    )
+
+
+def _silent_machines(job: Job) -> tuple[str, ...]:
+    uids = job.silence.nodes if job.silence.is_announced else ()
+    nodes = (job.nodes[NodeUid(uid)] for uid in uids if uid in job.nodes)
+    return tuple(sorted({node.machine or node.name for node in nodes})[:LOSSES_KEPT])
+
+
+def _lost_host(loss: Loss) -> LostHost:
+    machine = loss.node.machine or loss.node.name
+    text = f"{host_of(loss.node.name, machine)} was lost: {loss.why}"
+    return LostHost(node_uid=loss.node.uid, machine=machine, text=text)
+
+
+def _flaws(job: Job, node: Node) -> tuple[int, ...]:
+    """Return a sort key. If the host of the daemon dies, another node must be left to report that."""
+    duties = 0 if node.work is None else node.work.duties
+    is_unsound = bool(node.unfit) or job.case_of(node) is not None
+    leaves = node.leaving is not None or node.drain is not None
+    return -duties, node.uid in job.silence.nodes, leaves, is_unsound, node.hosts_daemon
+
+
+def _choose(job: Job, node: Node | None) -> Job:
+    if node is None:  # the last one may still have to read that it reports the end
+        return replace(job, work=replace(job.work, notifier_flaws=()))
+    return replace(job, work=replace(job.work, notifier=node.uid, notifier_flaws=_flaws(job, node)))
