@@ -4,6 +4,7 @@
     run_page.py    runs the commands of a page in its own namespaces, where `head`, `etcd-1` and so on are host names
     stories.py     runs the jobs whose consoles are quoted
     test_docs.py   the tests
+    test_checkpoint_examples.py kills and drains the scripts of docs/frameworks/checkpoints.md, through interrupted.py
     test_printed_links.py checks the links that the programs print
     test_picture.py takes docs/images/page.png
     test_design.py checks the rules in docstrings, and the paths in docs/internals/design.md

@@ -18,8 +18,6 @@ STEPS = 40
     ("framework", "package"),
     [
         ("fsdp2", "torch"),
-        ("lightning", "pytorch_lightning"),
-        ("transformers", "transformers"),
         ("accelerate", "accelerate"),
     ],
 )
