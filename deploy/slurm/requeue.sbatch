@@ -20,7 +20,7 @@
 #SBATCH --open-mode=append
 
 # ELASTIC: with a smaller number, the job trains on after the loss of a node. That can change its global batch, and
-# shards of a fixed size go back to the last checkpoint: see docs/concepts/elastic-jobs.md.
+# shards of a fixed size go back to the last checkpoint: see docs/rescue/sharded-models.md.
 min_nodes=$SLURM_NNODES
 max_requeues=100 # then something else is wrong
 bad_hosts=$PWD/bad-hosts # the next attempt excludes them: docs/clusters/bad-hosts.md

@@ -18,7 +18,7 @@
 #SBATCH --open-mode=append
 
 # ELASTIC: with a smaller number, the job trains on after the loss of a node. That can change its global batch, and
-# shards of a fixed size go back to the last checkpoint: see docs/concepts/elastic-jobs.md.
+# shards of a fixed size go back to the last checkpoint: see docs/rescue/sharded-models.md.
 min_nodes=$SLURM_NNODES
 daemons=head-1:29400,head-2:29400
 export RENDEZVOUSD_TOKEN_FILE="$HOME/.rendezvousd-token"

@@ -15,7 +15,7 @@
 #SBATCH --open-mode=append
 
 # ELASTIC: with a smaller number, the job trains on after the loss of a node. That can change its global batch, and
-# shards of a fixed size go back to the last checkpoint: see docs/concepts/elastic-jobs.md.
+# shards of a fixed size go back to the last checkpoint: see docs/rescue/sharded-models.md.
 min_nodes=$SLURM_NNODES
 
 # Any node can host the rendezvous. All nodes must share this folder, which also keeps other users out.

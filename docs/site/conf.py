@@ -23,8 +23,7 @@ NAVIGATION = {
         "install quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
     ),
     "frameworks": (
-        "checkpoints choose-a-recovery hugging-face-and-lightning other-frameworks wandb-and-tensorboard"
-        " progress-drains-and-store"
+        "checkpoints hugging-face-and-lightning other-frameworks wandb-and-tensorboard progress-drains-and-store"
     ),
     "clusters": ("ssh slurm kubernetes spot-instances endpoints daemon tokens-and-tls daemon-loss gpu bad-hosts"),
     "concepts": (
@@ -32,7 +31,10 @@ NAVIGATION = {
         " inside-a-worker"
     ),
     "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts debugging"),
-    "rescue": "overview costs own-loop sharded-models rehearsal continue-or-export snapshots messages rules",
+    "rescue": (
+        "overview costs trainers own-loop sharded-models rehearsal clusters continue-or-export snapshots failures"
+        " messages rules limits"
+    ),
     "reference": (
         "rdzvrun rdzvctl options python-api protocol metrics limits failure-rules tested-versions"
         " benchmarks upgrading glossary ../../CHANGELOG"

@@ -18,7 +18,7 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 
 state = rdzv.State(model=model, optimizer=optimizer)
 start = state.restore("tutorial.pt")  # 0 if there is no checkpoint yet
-print(f"rank {dist.get_rank()} of {dist.get_world_size()} begins after step {start}")
+print(f"rank {dist.get_rank()} of {dist.get_world_size()} begins after step {start}\n", end="")  # in one write
 
 ddp = DistributedDataParallel(model)
 sampler = rdzv.StepSampler(dataset, global_batch=60, epochs=300)
@@ -29,10 +29,12 @@ for step in sampler.steps(DataLoader(dataset, batch_sampler=sampler), start):
         (loss * weight).backward()
     optimizer.step()
     state.step += 1
-    rdzv.rescue_point("tutorial.pt", state)  # if a worker or a node dies, a survivor saves this step
+    rdzv.rescue_point("tutorial.pt", state)  # only with --rescue: after a failure, a survivor saves this step
     rdzv.progress(step=state.step, loss=loss)
     if rdzv.should_stop() or state.step % 50 == 0:
         state.save("tutorial.pt")
+        if dist.get_rank() == 0:
+            print(f"saved step {state.step}")
         rdzv.leave()  # does nothing unless should_stop() was True
     time.sleep(0.1)  # as if the model were large
 dist.destroy_process_group()

@@ -65,7 +65,7 @@ spec:
             failureThreshold: 6
           # resources:
           #   limits: {nvidia.com/gpu: 8}
-          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/clusters/kubernetes.md
+          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/rescue/clusters.md
           volumeMounts:
             - {name: shared-memory, mountPath: /dev/shm}
             # - {name: output, mountPath: /output}

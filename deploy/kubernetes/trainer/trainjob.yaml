@@ -10,4 +10,4 @@ spec:
     command: [rdzvrun, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}
-    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/clusters/kubernetes.md
+    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/rescue/clusters.md

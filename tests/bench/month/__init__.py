@@ -1,4 +1,4 @@
-"""A month of failures, without the healthy hours between them. docs/reference/benchmarks.md has the results.
+"""A month of failures, without the healthy hours between them. docs/rescue/costs.md has the results.
 
 - The job has two nodes with one worker each, a spare and a head host. These are namespaces with private disks, and a
   new host replaces each lost one. A `--health-command` takes the place of the checks of GPUs.

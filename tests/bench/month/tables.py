@@ -1,4 +1,4 @@
-"""The tables of docs/reference/benchmarks.md and docs/rescue/costs.md, from the records of whole runs."""
+"""The tables of docs/rescue/costs.md, from the records of whole runs."""
 
 from dataclasses import replace
 

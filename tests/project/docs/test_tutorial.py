@@ -33,13 +33,13 @@ def test_each_command_prints_what_the_page_shows(jobs):
                 lines = block.text.splitlines()
                 jobs.until(lambda lines=lines: first_missing(lines, shell.text().splitlines()) is None, str(block))
             if block.language == "console" and "[c] round 2" in block.text:  # a reader needs longer than the start
-                jobs.until(lambda: "batch" in shell.text().rpartition("resuming from")[2], "round 2 trains")
+                jobs.until(lambda: "saved step" in shell.text().rpartition("begins after")[2], "round 2 trains")
         typed.write("env | sort | cmp - before && ! declare -F start_node\n")
     assert shell.ends() == 0, "the tutorial has changed the shell"
 
 
-def test_the_diff_on_the_page_is_all_that_the_script_needs():
-    (shown,) = blocks(TUTORIAL, "diff")
+def test_the_four_lines_are_all_that_the_script_needs_for_a_rescue():
+    shown = blocks("docs/rescue/own-loop.md", "diff")[0]
     plain, rescued = ((ROOT / f"examples/tutorial/{it}.py").read_text().splitlines() for it in ("plain", "rescued"))
     changed = [it[0] + it[2:] for it in difflib.ndiff(plain, rescued) if it[0] in "+-" and it[2:]]
     assert sorted(changed) == sorted(it for it in shown.text.splitlines() if it[0] in "+-")

@@ -1,4 +1,4 @@
-"""The CPU time that `--rescue` may take from the training thread. See docs/reference/limits.md.
+"""The CPU time that `--rescue` may take from the training thread. See docs/rescue/limits.md.
 
 spent.py          the five limits, and what a training has used. It needs no torch
 meter.py          measures that, and gives the comparisons of large data what is left

@@ -1,4 +1,4 @@
-"""Notice a training that goes bad without a crash. See docs/troubleshooting/hangs-and-alerts.md. The daemon decides
+"""Notice a training that goes bad without a crash. See docs/rescue/failures.md. The daemon decides
 what happens then.
 
 non_finite.py     refuses an update whose gradients are NaN or infinite, and watches the loss scale of fp16
