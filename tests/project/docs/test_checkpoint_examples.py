@@ -62,7 +62,7 @@ def test_the_steps_after_the_checkpoint_are_repeated_with_the_same_weights(
 @pytest.mark.parametrize("example", ["loop", slow("with_trainer"), slow("with_lightning")])
 def test_a_planned_stop_repeats_no_step(jobs: JobHarness, example: str) -> None:
     first = start(jobs, "first", example, NEVER, "--nproc-per-node=2", "--drain-grace=60")
-    jobs.until(lambda: updates(first.text(), 1), "the job trains")
+    jobs.until(lambda: 10 in updates(first.text(), 1), "all workers have called should_stop()")
     first.process.terminate()
     assert first.ends() == 93
     second = start(jobs, "second", example, NEVER, "--nproc-per-node=2")
