@@ -66,12 +66,12 @@ class JobNotices:
 
     def _follow(self, job: Job) -> None:
         known = self._of(job)
-        suspects = (case.verdict.machine for case in job.hosts.cases)
+        suspects = (case.verdict.machine for case in job.failures.hosts.cases)
         if known.held is not None and set(known.held.hosts).isdisjoint(suspects):
             known.held = None
         for event in self._find(job, known):
             self._release(job.run_id, known, known.held)  # messages keep their order
-            if event.alert == BAD_NODE and job.ending is None and recurring.may_clear(job.work.streak, event.hosts):
+            if event.alert == BAD_NODE and job.ending is None and recurring.may_clear(job.failures.streak, event.hosts):
                 known.held = event
                 asyncio.get_running_loop().call_later(HOLD_S, self._release, job.run_id, known, event)
             else:
@@ -91,7 +91,7 @@ class JobNotices:
         now = self._engine.now()
         hosts = notifier.for_messages(job, now)
         raised = {event.text for event in happened if event.kind is JobEventKind.ALERT}
-        alerts = [alert for alert in job.vitals.alerts if alert.text in raised]
+        alerts = [alert for alert in job.diagnosis.alerts if alert.text in raised]
         known.seen, found = notices.find(known.seen, hosts, alerts, self._engine.history.unix())
         # A verdict that nodes have returned to this daemon has no alert.
         events = [event for event in found if event.kind != BAD_HOST or event.text in raised]
@@ -100,7 +100,7 @@ class JobNotices:
         events += (
             Event(LOST_HOST, (loss.text,)) for loss in losses if loss.cause is CauseKind.NODE_LOST and not loss.node
         )
-        outage = job.work.streak.outage
+        outage = job.failures.streak.outage
         if hosts.outage and outage is not None and outage.began_s != known.outage_began_s:
             known.outage_began_s = outage.began_s
             cause = None if job.round is None else job.round.cause

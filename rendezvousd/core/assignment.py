@@ -91,13 +91,13 @@ def next_decision(job: Job, now: float) -> Waiting:
         if due_at is None:
             due_at = (
                 job.hold_until_at
-                or job.work.retry_at
+                or job.retry_at
                 or worker_lease.due_at(job)
                 or sealing.seal_due_at(job, shards.until_at(job))
             )
         return _until(WaitReason.GATHERING, due_at, now)
     if silence.is_taken_over(job):
-        return _until(WaitReason.GATHERING, job.silence.reconnects_until_at, now)
+        return _until(WaitReason.GATHERING, job.failures.silence.reconnects_until_at, now)
     has_shape = job.spec.unit > 1 or job.lineup.places
     if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (has_shape and not growth.joining(job)):
         return Waiting(WaitReason.SPARE, None)
@@ -114,7 +114,7 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
     Other changes (a countdown, the explanation, a root cause) are sent with the next answer to a heartbeat. In a large
     job, so is the choice of a rescue's writer, for which only that node waits.
     """
-    plan = job.work.rescue
+    plan = job.rescue.plan
     if is_large:
         plan = plan if plan is not None and plan.outcome and plan is rescue.plan_of(job) else None
     failure = job.round.cause.failure if job.round is not None and job.round.cause is not None else None
@@ -125,12 +125,12 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
         hang_check(job),
         peers.wanted(job),
         readiness.is_awaited(job),
-        job.work.change is not None,
-        job.work.checkpoints.resume_round,
-        job.work.checkpoints.opened_round if not job.spec.max_restarts else 0,  # a guard may wait for it
+        job.scaling.change is not None,
+        job.scaling.checkpoints.resume_round,
+        job.scaling.checkpoints.opened_round if not job.spec.max_restarts else 0,  # a guard may wait for it
         plan,
-        job.work.retry_at,
-        job.work.decisions.number,
+        job.retry_at,
+        job.scaling.decisions.number,
         failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,

@@ -1,8 +1,7 @@
-"""The values of a job: its nodes, its last sealed round, and what is known about how that round ended.
+"""The whole state of one job. It is a plain value, which every folder of the core imports.
 
-Everything here is immutable. Instants (`..._at`) are seconds of the daemon's own clock. They have no meaning elsewhere
-and are never stored. Durations end in `_s`. Immutable values form no cycles, so those that exist for each node are
-hidden from the garbage collector.
+Instants (`..._at`) are seconds of the daemon's own clock, and have no meaning on another host. Durations end in `_s`.
+The marker in the type of a field says whether it outlives the daemon (durability.py).
 """
 
 from __future__ import annotations
@@ -14,10 +13,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, JobWatermark
-from rendezvousd.core.diagnosis.state import JobVitals
-from rendezvousd.core.failures.ledger import Ledger, Standing
-from rendezvousd.core.failures.silence_wait import Silence
-from rendezvousd.core.failures.state import PeerCheck
+from rendezvousd.core.diagnosis.state import JobDiagnosis
+from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
+from rendezvousd.core.failures.ledger import Standing
+from rendezvousd.core.failures.state import JobFailures, PeerCheck
+from rendezvousd.core.identity.state import JobIdentity
 from rendezvousd.core.membership.cause import Cause
 from rendezvousd.core.membership.census import Census, Version
 from rendezvousd.core.membership.command import Command
@@ -25,89 +25,96 @@ from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.membership.lineup import PLAIN, Lineup, Part
 from rendezvousd.core.membership.node import Departure, Node, NodeUid
 from rendezvousd.core.membership.state import Domains, Ending, NodeCounts, Recovery, UnreachableWait
+from rendezvousd.core.rescue.state import JobRescue
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling.state import GrowthBackoff
-from rendezvousd.core.status.state import Loss
-from rendezvousd.core.work import JobWork
+from rendezvousd.core.scaling.state import JobScaling
+from rendezvousd.core.status.state import JobStatus
 
 _NO_NODES = NodeCounts()
 
 
 class Job(Struct, frozen=True, kw_only=True):
-    """One training run. Immutable: every change makes a new one."""
+    """One training run, with its nodes and its last round. Immutable: every change makes a new one.
 
-    run_id: str
-    uid: JobUid
-    seed: str  # random for each term of a daemon; round uids are derived from it
-    spec: JobSpec
-    submitted: JobSpec | None = None  # the options of its first node, if an operator has changed some
-    lineup: Lineup = PLAIN
-    began_at: float
-    timed: bool = True  # False: it began under an earlier daemon, some time before `began_at`
-    submission: str = ""  # token of the submission that began the job; empty: none
-    exclusive: str = ""  # token of the first node whose token is exclusive; empty: none
-    command: Command | None = None  # of the first node that reported one to this daemon. Not stored
-    commands: tuple[Command, ...] = ()  # that the members of its last round run; empty: unknown
-    trainings: tuple[str, ...] = ()  # where its rescues are; see rescue.trainings
-    lineage: str = ""  # of the first node that reported one
-    users: tuple[int, ...] = ()  # the uids of its nodes on the daemon's host; see identity.users
-    age_s: float = 0.0  # at `began_at`, according to its history. Not stored
-    nodes: Map[NodeUid, Node] = Map()
-    arrivals: int = 0
-    gone: Map[NodeUid, Departure] = Map()
-    departures: int = 0
-    round: Round | None = None  # the last round that was sealed
-    last_cause: Cause | None = None  # why the round before it broke
-    watermark: JobWatermark = JobWatermark()
-    backoff: GrowthBackoff = GrowthBackoff()
-    ending: Ending | None = None
-    recovering: Recovery | None = None
-    hosts: Ledger = Ledger()  # the memo has all of it, and a record what pauses depend on
-    # For OnDaemonLoss.STOP: the longest lease that a node of this job may have received, and the unreachable nodes.
-    lease_s: float = 0.0
-    unreachable_waits: Map[NodeUid, UnreachableWait] = Map()
-    answered_until_at: float = 0.0  # an earlier leader may have answered nodes until then
-    # The job was founded by a node that knew of no round, on a daemon without memory. Until this instant it yields to
-    # an older job if a node of that job returns.
-    provisional_until_at: float = 0.0
-    expects_until_at: float = 0.0  # until then, its first round waits for nodes of such an older job. Not stored
-    notice: str = ""  # a warning for the next round. Not stored
-    peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
-    work: JobWork = JobWork()
-    silence: Silence = Silence()  # the present or the last one. Not stored
-    losses: tuple[Loss, ...] = ()  # the latest ones. Not stored
-    vitals: JobVitals = JobVitals()  # not stored
-    counts: NodeCounts = NodeCounts()
-    parts: Map[Part, NodeCounts] = Map()  # of each service, and of each role if the lineup has roles
-    domains: Domains = Domains()
-    census: Census = Census()
-    outvoted: frozenset[Version] = frozenset()  # see identity.programs. Not stored
-    distrusted: frozenset[str] = frozenset()  # health checks that most nodes fail. Not stored
-    # When each condition began. None: it does not hold.
-    last_arrival_at: float = 0.0  # when the last newcomer arrived
-    enough_at: float | None = None  # enough nodes are ready for a round
-    short_at: float | None = None  # fewer than min_nodes are usable
-    apart_at: float | None = None  # rounds are formed, but members do not reach each other
-    waiting_at: float | None = None  # a ready node waits while a round runs
-    lost_at: float | None = None  # no node is left, and members of the last round were lost
-    hold_until_at: float | None = None  # until then, other nodes wait for the lost ones
-    scan_at: float | None = None  # the earliest `due_at` or end of a pause of any node, or earlier
+    The fields of membership are not nested, because each report of each node replaces some of them.
+    """
+
+    # Membership: the job and its last round
+    run_id: InRecord[str]
+    uid: InRecord[JobUid]
+    seed: Transient[str]  # random for each term of a daemon; round uids are derived from it
+    began_at: Transient[float]
+    timed: Transient[bool] = True  # False: it began under an earlier daemon, some time before `began_at`
+    spec: InRecord[JobSpec]
+    submitted: InRecord[JobSpec | None] = None  # the options of its first node, if an operator has changed some
+    lineup: InRecord[Lineup] = PLAIN
+    watermark: InRecord[OnNodes[JobWatermark]] = JobWatermark()  # the last round's number, and the restarts used
+    round: InRecord[Round | None] = None  # the last round that was sealed
+    commands: InRecord[tuple[Command, ...]] = ()  # that its members run; empty: unknown
+    last_cause: InRecord[Cause | None] = None  # why the round before it broke
+    notice: Transient[str] = ""  # a warning for the next round
+    recovering: InRecord[Recovery | None] = None  # a round of an earlier daemon, whose members are reporting
+    ending: InRecord[Ending | None] = None
+    # Membership: the nodes
+    nodes: InRecord[Map[NodeUid, Node]] = Map()
+    arrivals: InRecord[int] = 0
+    gone: InRecord[Map[NodeUid, Departure]] = Map()  # they have left for good
+    departures: InRecord[int] = 0
+    started_nodes: OnNodes[int] = 0  # launchers that the scheduler has started; 0: unknown
+    counts: Derived[NodeCounts] = NodeCounts()
+    parts: Derived[Map[Part, NodeCounts]] = Map()  # of each service, and of each role if the lineup has roles
+    domains: Derived[Domains] = Domains()
+    census: Derived[Census] = Census()
+    # Membership: the waits. None: the condition does not hold.
+    last_arrival_at: Transient[float] = 0.0  # when the last newcomer arrived
+    enough_at: Transient[float | None] = None  # since when enough nodes are ready for a round
+    short_at: Transient[float | None] = None  # since when fewer than min_nodes are usable
+    waiting_at: Transient[float | None] = None  # since when a ready node waits while a round runs
+    lost_at: InRecord[float | None] = None  # since when no node is left, and members of the last round are lost
+    hold_until_at: Derived[float | None] = None  # until then, other nodes wait for the lost ones
+    scan_at: Derived[float | None] = None  # the earliest `due_at` or end of a pause of any node, or earlier
+    provisional_until_at: Transient[float] = 0.0  # until then, it yields to an older job; see recover.yields_to
+    expects_until_at: Transient[float] = 0.0  # until then, its first round waits for nodes of such an older job
+    lease_s: InRecord[float] = 0.0  # the longest that a node may have received; see worker_lease.py
+    unreachable_waits: InRecord[Map[NodeUid, UnreachableWait]] = Map()
+    answered_until_at: Transient[float] = 0.0  # an earlier leader may have answered nodes until then
+
+    # Other folders set these, and membership obeys them.
+    node_counts: OnNodes[tuple[int, ...]] = ()  # the only sizes of a round, sorted; empty: any
+    outvoted: Derived[frozenset[Version]] = frozenset()  # versions of scripts that get no seat
+    distrusted: Derived[frozenset[str]] = frozenset()  # health checks that keep no node from a seat
+    retry_at: Transient[float | None] = None  # no round is sealed before the next try of an outage
+
+    # Each of these belongs to the folder with its name. Membership does not use them.
+    identity: JobIdentity = JobIdentity()
+    failures: JobFailures = JobFailures()
+    diagnosis: JobDiagnosis = JobDiagnosis()
+    scaling: JobScaling = JobScaling()
+    rescue: JobRescue = JobRescue()
+    status: JobStatus = JobStatus()
 
     def counts_of(self, part: Part) -> NodeCounts:
         return self.parts.get(part, _NO_NODES)
 
     def case_of(self, node: Node) -> Standing | None:
         """Return the standing of the host of this node. None: it is sound."""
-        return self.hosts.case_of(node.key) if self.hosts.cases else None
+        return self.failures.hosts.case_of(node.key) if self.failures.hosts.cases else None
 
     def with_ending(self, ending: Ending) -> Job:
         """Return the job with this `ending`, and without the timers and the peer check of a live job."""
-        return replace(self, ending=ending, peer_check=PeerCheck(), short_at=None, enough_at=None, waiting_at=None)
+        return replace(
+            self,
+            ending=ending,
+            short_at=None,
+            enough_at=None,
+            waiting_at=None,
+            failures=replace(self.failures, peer_check=PeerCheck()),
+        )
 
     @property
     def has_chaos(self) -> bool:
         """Whether a member of the last round has caused a fault of `--chaos`."""
-        return self.vitals.round == self.watermark.round and self.vitals.of_round.has_chaos
+        return self.diagnosis.round == self.watermark.round and self.diagnosis.of_round.has_chaos
 
     @property
     def agreed(self) -> JobSpec:
@@ -124,7 +131,7 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def is_wholly_silent(self) -> bool:
         """Whether it has nodes, and all of them are silent members."""
-        return 0 < len(self.nodes) == len(self.silence.nodes)
+        return 0 < len(self.nodes) == len(self.failures.silence.nodes)
 
     @property
     def gathering(self) -> bool:

@@ -230,8 +230,8 @@ def wakes_at(job: Job) -> float | None:
         bad_hosts.due_at(job),
         unfit.due_at(job),
         job.hold_until_at,
-        job.work.retry_at,
-        job.peer_check.due_at,
+        job.retry_at,
+        job.failures.peer_check.due_at,
         ending.may_exit_at(job),
         ending.forgettable_at(job),
     )

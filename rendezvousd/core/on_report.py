@@ -78,7 +78,7 @@ def _join(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
         return job, None
     is_new = node.uid not in job.nodes
     job = instances.note(job, report, is_new=is_new)
-    if not is_new or not job.hosts.faults:
+    if not is_new or not job.failures.hosts.faults:
         return job, node
     node = replace(node, machine=report.machine)
     job = bad_hosts.inherit(job, node, now)
@@ -103,14 +103,16 @@ def _apply_work(job: Job, node: Node, before: Work | None, now: float) -> Job:
     work, group = node.work, node.worker_group
     round_ = job.round if job.round is not None and group is not None and group.round_uid == job.round.uid else None
     if work is not None and node.rescue_wire and group is not None and round_ is not None:
-        job = rescued.note(job, group.round, work.rescued)
+        job = rescued.note(job, group.round, work.for_rescue.rescued)
     if work is None or work == before:
         return job
-    job = verdicts.note_late_round(rescued.note_ended_round(job, work.ended_round), work.late_round)
+    job = verdicts.note_late_round(
+        rescued.note_ended_round(job, work.for_rescue.ended_round), work.for_failures.late_round
+    )
     job = shards.note(sealing.note_started(job, work.started_nodes), node, work)
     job = saves.note(job, node, work, before, now)
-    job = verdicts.adopt(job, work.memo, now)
-    job = trainings.note(going_back.note_reached(job, work.reached), work)
+    job = verdicts.adopt(job, work.for_failures.memo, now)
+    job = trainings.note(going_back.note_reached(job, work.for_status.reached), work)
     job = resize.note_answer(job, node)
     if before is not None and before.delays_stop and not work.delays_stop and node.due_at is not None:
         job = node_loss.wait_again(job, node, now)  # its other workers still have to stop
@@ -119,6 +121,6 @@ def _apply_work(job: Job, node: Node, before: Work | None, now: float) -> Job:
     job = trainings.note_rescue_from(job, work)
     if node.overdue and work.rescues:  # it is late, and may have the only copy of its step
         job = node_loss.wait_again(job, replace(node, overdue=False), now)
-    if work.world_sizes is not None:
-        job = global_batch.note_world_sizes(job, round_, *work.world_sizes)
+    if work.for_scaling.world_sizes is not None:
+        job = global_batch.note_world_sizes(job, round_, *work.for_scaling.world_sizes)
     return going_back.note(job, group.round, work)

@@ -8,6 +8,7 @@ from msgspec import Struct
 from rendezvousd.common.model import RoundUid
 from rendezvousd.core.diagnosis.excuses import Seen
 from rendezvousd.core.diagnosis.ring import Ring
+from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.cause import Cause
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.membership.state import MembershipEnd, Seat
@@ -37,33 +38,33 @@ class StopPlan(Struct, frozen=True, kw_only=True):
 class Round(Struct, frozen=True, kw_only=True):
     """One formed world: its nodes with their ranks, and what is known of its end."""
 
-    uid: RoundUid
-    number: int
-    seats: tuple[Seat, ...]  # of the nodes that train, by group rank
-    services: tuple[Seat, ...] = ()  # their numbers continue those of `seats`, and are no ranks
-    index: Map[NodeUid, int]  # the position of each member in `members`, which is the group rank of one that trains
-    world_size: int
-    restart_count: int
-    sealed_at: float
-    admitted: bool  # it has a node that was not in the round before
-    given_up: Map[NodeUid, MembershipEnd] = Map()  # seats given up, for this round and the next
-    ends: Map[NodeUid, MembershipEnd] = Map()
-    causes: tuple[Cause, ...] = ()  # why it broke, the most likely cause first; bounded
-    unreachable: frozenset[NodeUid] = frozenset()  # members that could not reach the bootstrap store
-    broken_at: float | None = None
-    final: bool = False  # the end of every member is known, and the cause is fixed
-    done: int = 0  # nodes that train, and have succeeded before it broke
-    stop: StopPlan | None = None  # while its workers stop between two steps
-    notice: str = ""  # warnings for the users of all nodes, one on each line
-    # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
-    # nothing.
-    host_seat: int = 0
-    scripts: tuple[str, ...] = ()  # not stored: nodes compare theirs when the round begins
-    alike_roles: tuple[str, ...] = ()  # not stored: nodes keep their part
-    ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
-    pairing: Pairing = Pairing()  # not stored: nodes keep their part, and the key is a secret
-    hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
-    outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
+    uid: InRecord[RoundUid]
+    number: InRecord[int]
+    seats: InRecord[tuple[Seat, ...]]  # of the nodes that train, by group rank
+    services: InRecord[tuple[Seat, ...]] = ()  # their numbers continue those of `seats`, and are no ranks
+    index: Derived[
+        Map[NodeUid, int]
+    ]  # the position of each member in `members`, which is the group rank of one that trains
+    world_size: Derived[int]
+    restart_count: InRecord[int]
+    sealed_at: Transient[float]
+    admitted: InRecord[bool]  # it has a node that was not in the round before
+    given_up: InRecord[Map[NodeUid, MembershipEnd]] = Map()  # seats given up, for this round and the next
+    ends: InRecord[Map[NodeUid, MembershipEnd]] = Map()
+    causes: InRecord[tuple[Cause, ...]] = ()  # why it broke, the most likely cause first; bounded
+    unreachable: InRecord[frozenset[NodeUid]] = frozenset()  # members that could not reach the bootstrap store
+    broken_at: InRecord[float | None] = None
+    final: InRecord[bool] = False  # the end of every member is known, and the cause is fixed
+    done: InRecord[int] = 0  # nodes that train, and have succeeded before it broke
+    stop: InRecord[StopPlan | None] = None  # while its workers stop between two steps
+    notice: InRecord[str] = ""  # warnings for the users of all nodes, one on each line
+    host_seat: OnNodes[int] = 0  # the group rank, plus 1, of the node that hosts this daemon; 0: none
+    scripts: OnNodes[tuple[str, ...]] = ()  # digests of the members' scripts; nodes compare theirs
+    alike_roles: OnNodes[tuple[str, ...]] = ()  # roles whose members all have the same arguments
+    ring: OnNodes[Ring] = Ring()  # nodes check their paths when the round begins
+    pairing: OnNodes[Pairing] = Pairing()  # nodes keep their part; no record may have its secret key
+    hang_check: Transient[HangCheck] = HangCheck()
+    outlived: Transient[NodeUid] = NodeUid("")  # the host of an earlier leader, if it has reported since the break
 
     @property
     def master(self) -> Seat:

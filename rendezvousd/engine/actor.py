@@ -196,7 +196,7 @@ class Engine:
         if (lease := self._leases.get(run_id, uid)) is not None:
             return self._clock.now() - lease.reported_at, lease.progress
         job_entry = self.job_entries.get(run_id)
-        silent = None if job_entry is None else job_entry.job.silence.nodes.get(uid)
+        silent = None if job_entry is None else job_entry.job.failures.silence.nodes.get(uid)
         return (0.0, None) if silent is None else (self._clock.now() - silent.since_at, silent.progress)
 
     @property
@@ -319,7 +319,7 @@ class Engine:
         if self._learning(run_id) and not (is_lost and round_uid):
             raise StillLearning(f"this daemon has just started, and is learning the state of job {shown(run_id)}")
         known = self.job_entries.get(run_id)
-        if is_lost and (round_uid or known is None or not known.job.work.decisions.has_store):
+        if is_lost and (round_uid or known is None or not known.job.scaling.decisions.has_store):
             raise StoreLost(f"the daemon was restarted; the store of job {shown(run_id)} has lost its content")
         job_entry = self.job_entry(run_id)
         if job_uid != job_entry.job.uid:
@@ -369,7 +369,7 @@ class Engine:
 
     def _run_timers(self, now: float) -> None:
         for job_entry in list(self.job_entries.values()):
-            if now >= job_entry.pulse_at and job_entry.job.silence.nodes:
+            if now >= job_entry.pulse_at and job_entry.job.failures.silence.nodes:
                 self._take_pulse(job_entry, now)
             if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
                 job_entry.wakes_at = None  # the fold sets it again

@@ -154,8 +154,8 @@ class Delivery:
         job, is_large = job_entry.job, job_entry.is_large
         if before is None or urgent(before, is_large=is_large) != urgent(job, is_large=is_large):
             self.send_to_all(job_entry)
-        elif before.work.rescue != job.work.rescue:
-            writers = {NodeUid(plan.writer) for plan in (before.work.rescue, job.work.rescue) if plan is not None}
+        elif before.rescue.plan != job.rescue.plan:
+            writers = {NodeUid(plan.writer) for plan in (before.rescue.plan, job.rescue.plan) if plan is not None}
             for row in self._table.of(job.run_id, writers):
                 row.stream.notify()
 

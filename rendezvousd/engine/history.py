@@ -211,7 +211,8 @@ class History:
         history = self._jobs.get(job.run_id)
         if history is None or history.job_uid != job.uid:
             return job
-        return replace(with_findings(job, history.findings), age_s=sum(history.time_spent(self.now()).values()))
+        job = with_findings(job, history.findings)
+        return replace(job, status=replace(job.status, age_s=sum(history.time_spent(self.now()).values())))
 
     def last_words(self, job: Job) -> LastWords:
         return self._known(job).last_words
@@ -346,7 +347,7 @@ class History:
 
     def _add(self, job: Job, history: JobHistory, event: JobEvent, unix_s: float) -> None:
         history.seq += 1
-        recorded = Recorded(job.run_id, job.uid, history.seq, unix_s, event, job.users)
+        recorded = Recorded(job.run_id, job.uid, history.seq, unix_s, event, job.identity.users)
         history.events.append(recorded)
         self._bytes += recorded.size
         if len(history.events) > EVENTS_MAX:

@@ -92,7 +92,7 @@ class LeaderGate:
 
     def has_store(self, run_id: str) -> bool:
         """Return whether the job has had keys in its own store. Raises NotLeader, NoSuchJob."""
-        return self.engine.job_entry(run_id).job.work.decisions.has_store
+        return self.engine.job_entry(run_id).job.scaling.decisions.has_store
 
     async def apply(self, run_id: str, event: Event) -> None:
         """See Engine.apply."""

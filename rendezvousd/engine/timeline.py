@@ -71,8 +71,8 @@ class Timeline:
         record.cause = round_.cause
         if (round_.final and job.ending is None) or (job.ending and job.ending.outcome is not Outcome.SUCCEEDED):
             record.rescue = rescued.describe(job, round_.number) or record.rescue
-        if job.work.went_back_round == round_.number:
-            record.went_back = job.work.went_back_steps
+        if job.status.went_back_round == round_.number:
+            record.went_back = job.status.went_back_steps
         self._note_last_step(job)
 
     def add_step(self, step: int, now: float) -> None:
@@ -100,7 +100,7 @@ class Timeline:
             record.resumed = replace(telling, step=resumed.step or record.resumed.step)
 
     def _note_last_step(self, job: Job) -> None:
-        reached = job.work.reached
+        reached = job.status.reached
         record = None if reached is None else self.rounds.get(reached.round)
         if reached is not None and record is not None and record.broke_at is not None:
             point = (record.broke_at, reached.round, reached.step)

@@ -54,7 +54,7 @@ def collect(engine: Engine | None, pattern: str) -> Iterator[Metric]:
 def _precedence(job: Job) -> tuple[int, bool, float]:
     """Return the sort key of a job. Among equal ones the older wins, so that a sweep displaces no long job."""
     nodes = max(len(job.nodes), job.watermark.group_size)
-    return -nodes, job.ending is not None, job.began_at - job.age_s
+    return -nodes, job.ending is not None, job.began_at - job.status.age_s
 
 
 def _values(engine: Engine, job: Job) -> Iterator[tuple[str, float] | tuple[str, float, str]]:
@@ -67,7 +67,7 @@ def _values(engine: Engine, job: Job) -> Iterator[tuple[str, float] | tuple[str,
     progress = None if job.running is None else engine.last_report(job.run_id, job.running.master.uid)[1]
     if progress is not None and (progress.step is not None or progress.counted_steps):
         yield "step", (progress.own_step or progress.counted_steps) if progress.step is None else progress.step
-    if (checkpoint := job.work.checkpoints.newest) is not None:
+    if (checkpoint := job.scaling.checkpoints.newest) is not None:
         yield "checkpoint_age_seconds", max(0.0, engine.history.unix() - checkpoint.unix_s)
         if checkpoint.step is not None:
             yield "checkpoint_step", checkpoint.step

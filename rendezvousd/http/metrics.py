@@ -126,7 +126,7 @@ class Metrics:
             "nodes", "Nodes, by state.", (*(state.value for state in OfferState), "spare", "unfit"), _nodes(jobs)
         )
         yield from _health(jobs)
-        bad = {case.verdict.machine for job in jobs for case in job.hosts.cases if case.verdict.is_confirmed}
+        bad = {case.verdict.machine for job in jobs for case in job.failures.hosts.cases if case.verdict.is_confirmed}
         yield _gauge("bad_hosts", "Hosts that a job has confirmed as bad.", len(bad))
         used = sum(job.watermark.restarts_used for job in jobs if job.ending is None)
         yield _gauge("restarts_used", "Restarts that the jobs which have not ended have used.", used)

@@ -285,7 +285,7 @@ def _events_of(engine: Engine, view: pb.JobView) -> list[Recorded]:
 
 def _own(caller: Caller, job: Owned) -> Owned:
     """Return the job or the account, if it is the caller's. Raises Forbidden."""
-    if not caller.owns(job.users):
+    if not caller.owns(job.identity.users if isinstance(job, Job) else job.users):
         raise Forbidden(not_yours(job.run_id))
     return job
 

@@ -97,7 +97,7 @@ def beyond_view(shown_job: Job, history: History) -> dict[str, Any]:
         "timeline": rounds.overview(history.timeline(shown_job)),
         "now": history.unix(),
         "partners": _partners(shown_job),
-        "blamed": [[case.verdict.node_name, case.verdict.is_confirmed] for case in shown_job.hosts.cases],
+        "blamed": [[case.verdict.node_name, case.verdict.is_confirmed] for case in shown_job.failures.hosts.cases],
     }
 
 

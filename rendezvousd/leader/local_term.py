@@ -162,7 +162,7 @@ class LocalTerm:
         engine.continuable &= {job.uid for job in engine.earlier.values()}
         jobs = [job for job in self._jobs().values() if job.ending is None and not self._tables.trouble]
         stored = [job for job in jobs if job.run_id not in engine.job_entries]
-        served = [job for job in jobs if job.run_id in engine.job_entries and job.work.decisions.has_store]
+        served = [job for job in jobs if job.run_id in engine.job_entries and job.scaling.decisions.has_store]
         self._marks.keep(
             seen=[job.uid for job in served if job.nodes and not job.is_wholly_silent],
             awaited=[job.uid for job in served] + [job.uid for job in stored if job.uid in engine.continuable],

@@ -42,7 +42,7 @@ def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float
         page=zlib.compress(page),
         causes=zlib.compress(shown.encode(causes)),
         lines=engine.history.last_words(job).lines,
-        users=job.users,
+        users=job.identity.users,
     )
 
 

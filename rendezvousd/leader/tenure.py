@@ -215,7 +215,7 @@ class Tenure:
         job = self._job
         if job is None or self._engine.unserved:
             return False
-        return uid in job.silence.nodes and self._engine.leases.get(self._run_id, uid) is None
+        return uid in job.failures.silence.nodes and self._engine.leases.get(self._run_id, uid) is None
 
     async def _allow_next_hand_over(self) -> None:
         """Forget a hand-over once its round has outlived the cut, because the next cut may isolate this leader."""
@@ -248,7 +248,7 @@ class Tenure:
             called_at = {call: at for call, at in called_at.items() if now < at + 2.5 * CALL_S}
             if not called_at or job is None or self._host_node(job) is None:
                 continue
-            reached = [node for node in job.nodes.values() if node.uid not in job.silence.nodes]
+            reached = [node for node in job.nodes.values() if node.uid not in job.failures.silence.nodes]
             if any(node.inherited for node in reached):
                 continue  # they may still arrive
             callers = len(called_at.keys() - {call_name(self._address, node.name) for node in reached})
@@ -256,12 +256,12 @@ class Tenure:
                 f"{callers} of {callers + len(reached)} nodes cannot reach this daemon at {self._address}: "
                 "open this port, or give this node another --local-addr"
             )
-            if job.silence.nodes and callers <= len(reached):
+            if job.failures.silence.nodes and callers <= len(reached):
                 continue  # the other side of a cut could do no more
             if self._notes.get(note) != uid and hand_over.is_unreachable(job, len(reached), callers):
                 self._hands_over = {note: uid.encode()}
                 raise HandOver(text, PAUSE_TTLS * self._ttl_s + START_S, is_planned=False)
-            if callers and not has_warned and not job.silence.nodes:
+            if callers and not has_warned and not job.failures.silence.nodes:
                 has_warned = True
                 log.warning("%s", text)
 

@@ -61,7 +61,7 @@ from rendezvousd.core.membership.node import (
 )
 from rendezvousd.core.persistence.memo import from_memo
 from rendezvousd.core.settings import Limits
-from rendezvousd.core.work import Reached, Work
+from rendezvousd.core.work import DiagnosisWork, FailuresWork, Reached, RescueWork, ScalingWork, StatusWork, Work
 from rendezvousd.rpc.bounds import (
     COUNT_MAX,
     DURATION_MAX_S,
@@ -444,11 +444,12 @@ def _work(it: pb.Work) -> Work:
     common.ClearField("recap")
     common.ClearField("vitals")
     data = common.SerializeToString()
-    return replace(
-        _cached_work(data) if len(data) <= WORK_BYTES else _common_work(common),
-        recap=_recap(it.recap) if it.HasField("recap") else None,
-        vitals=_vitals(it.vitals) if it.vitals.ByteSize() else _IDLE.vitals,
-    )
+    work = _cached_work(data) if len(data) <= WORK_BYTES else _common_work(common)
+    if it.HasField("recap"):
+        work = replace(work, for_failures=replace(work.for_failures, recap=_recap(it.recap)))
+    if it.vitals.ByteSize():
+        work = replace(work, for_diagnosis=replace(work.for_diagnosis, vitals=_vitals(it.vitals)))
+    return work
 
 
 @functools.lru_cache(maxsize=256)
@@ -462,47 +463,57 @@ def _common_work(it: pb.Work) -> Work:
     back = min(it.went_back.from_step, NUMBER_MAX), min(it.went_back.to_step, NUMBER_MAX)
     sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of, it.world_sizes.refused
     return Work(
-        answers=it.answers,
-        busy=cut(it.busy, BUSY_BYTES, one_line=True),
-        saves=it.saves,
         holds_state=it.holds_state,
-        reached=reached if it.HasField("reached") else None,
-        went_back=back if it.HasField("went_back") else None,
-        world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
-        rescue=Rescue(
-            state=RescueState(it.rescue.state) if 0 <= it.rescue.state <= max(RescueState) else RescueState.NONE,
-            step=min(it.rescue.step, NUMBER_MAX),
-            text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
-            is_local=it.rescue.is_local,
-        ),
         has_shards=it.has_shards,
         service=_bounded(ServiceState, it.service) if it.HasField("service") else None,
         late_seat=_late_seat(it.late_seat) if it.HasField("late_seat") else None,
-        trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]) if it.trainings else (),
-        rescue_from=cut(it.rescue_from, trainings.PATH_BYTES_MAX, one_line=True),
-        lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
-        continues=it.continues,
-        rescued=Rescued(
-            saved=it.rescued.saved,
-            step=min(it.rescued.step, NUMBER_MAX),
-            why_not=cut(it.rescued.why_not, RESCUE_BYTES, one_line=True),
-            was_tried=it.rescued.was_tried,
-        ),
-        not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
-        memo=from_memo(it.memo),
-        begun_round=min(it.begun_round, NUMBER_MAX),
-        duties=it.duties,
-        snapshot_nodes=it.snapshot_nodes,
         started_nodes=it.started_nodes,
-        decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
-        pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.pauses,
-        checkpoints=read_checkpoints(it.checkpoints) if it.HasField("checkpoints") else _IDLE.checkpoints,
-        unsaved=read_unsaved(it),
-        ended_round=min(it.ended_round, NUMBER_MAX),
         program=_bounded(Program, it.program) if it.HasField("program") else None,
-        late_round=min(it.late_round, NUMBER_MAX),
         has_link=it.has_link,
-        alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
+        for_scaling=ScalingWork(
+            answers=it.answers,
+            busy=cut(it.busy, BUSY_BYTES, one_line=True),
+            saves=it.saves,
+            world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
+            decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.for_scaling.decisions,
+            checkpoints=read_checkpoints(it.checkpoints)
+            if it.HasField("checkpoints")
+            else _IDLE.for_scaling.checkpoints,
+            unsaved=read_unsaved(it),
+        ),
+        for_status=StatusWork(
+            reached=reached if it.HasField("reached") else None,
+            went_back=back if it.HasField("went_back") else None,
+            not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
+            duties=it.duties,
+        ),
+        for_rescue=RescueWork(
+            rescue=Rescue(
+                state=RescueState(it.rescue.state) if 0 <= it.rescue.state <= max(RescueState) else RescueState.NONE,
+                step=min(it.rescue.step, NUMBER_MAX),
+                text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
+                is_local=it.rescue.is_local,
+            ),
+            trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]) if it.trainings else (),
+            rescue_from=cut(it.rescue_from, trainings.PATH_BYTES_MAX, one_line=True),
+            lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
+            continues=it.continues,
+            rescued=Rescued(
+                saved=it.rescued.saved,
+                step=min(it.rescued.step, NUMBER_MAX),
+                why_not=cut(it.rescued.why_not, RESCUE_BYTES, one_line=True),
+                was_tried=it.rescued.was_tried,
+            ),
+            snapshot_nodes=it.snapshot_nodes,
+            ended_round=min(it.ended_round, NUMBER_MAX),
+        ),
+        for_failures=FailuresWork(
+            memo=from_memo(it.memo),
+            begun_round=min(it.begun_round, NUMBER_MAX),
+            pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.for_failures.pauses,
+            late_round=min(it.late_round, NUMBER_MAX),
+        ),
+        for_diagnosis=DiagnosisWork(alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX])),
     )
 
 

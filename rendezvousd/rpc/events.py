@@ -54,7 +54,9 @@ class EventStreams:
 def _users(engine: Engine, recorded: Recorded) -> tuple[int, ...]:
     """Return the users of an event's job, which may have been dropped or replaced since."""
     job_entry = engine.job_entries.get(recorded.run_id)
-    return job_entry.job.users if job_entry is not None and job_entry.job.uid == recorded.job_uid else recorded.users
+    if job_entry is not None and job_entry.job.uid == recorded.job_uid:
+        return job_entry.job.identity.users
+    return recorded.users
 
 
 def event_pb(recorded: Recorded) -> pb.JobEvent:

@@ -104,7 +104,7 @@ class OwnJobs(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                     raise Forbidden(NOT_ADMIN)
                 return
             job = self._job((request.scope if service == STORE else request).run_id)
-            if job is not None and not caller.owns(job.users):
+            if job is not None and not caller.owns(job.identity.users):
                 raise Forbidden(not_yours(job.run_id))
 
     def _job(self, run_id: str) -> Job | None:

@@ -132,17 +132,17 @@ def set_seat(assigned: pb.Assigned, round_: Round, seat: Seat) -> None:
 
 def add_work(message: pb.DesiredState, job: Job) -> None:
     """Add what all nodes must know of the job's work."""
-    if job.work.change is not None:
+    if job.scaling.change is not None:
         message.work.asks = True
     if text := saves.awaited(job):
         message.work.awaits_save = text
     if job.counts.holders:
         message.work.state_is_held = True
-    if (reached := job.work.reached) is not None:
+    if (reached := job.status.reached) is not None:
         message.work.reached.CopyFrom(pb.Reached(round=reached.round, step=reached.step))
     if text := went_back(job):
         message.work.went_back = text
-    if (plan := job.work.rescue) is not None:  # also in the next round, for nodes that had no part in it
+    if (plan := job.rescue.plan) is not None:  # also in the next round, for nodes that had no part in it
         message.work.rescue.CopyFrom(
             pb.RescuePlan(
                 round_uid=plan.round_uid, writer_uid=plan.writer, outcome=plan.outcome, saved=plan.saved, step=plan.step
@@ -150,16 +150,16 @@ def add_work(message: pb.DesiredState, job: Job) -> None:
         )
     if job.counts.armed or job.counts.rescuers:
         message.work.can_rescue = True
-    if job.work.ended_round:
-        message.work.ended_round = job.work.ended_round
-    if job.trainings:
-        message.work.trainings.extend(job.trainings)
+    if job.rescue.ended_round:
+        message.work.ended_round = job.rescue.ended_round
+    if job.rescue.trainings:
+        message.work.trainings.extend(job.rescue.trainings)
 
 
 def add_unity(message: pb.DesiredState, job: Job) -> None:
     """Add what nodes need to run one program in one round."""
-    if job.work.late_round:
-        message.work.late_round = job.work.late_round
+    if job.failures.late_round:
+        message.work.late_round = job.failures.late_round
     if programs.are_compared(job):
         message.work.compares_scripts = True
     if paths := link(job):
@@ -168,13 +168,13 @@ def add_unity(message: pb.DesiredState, job: Job) -> None:
 
 def add_verdict(message: pb.DesiredState, job: Job) -> None:
     """Add what nodes keep for the next daemon."""
-    if job.work.decisions.number:
-        message.work.decisions.CopyFrom(decisions_pb(job.work.decisions))
-    if job.work.pauses != NO_PAUSES:
-        message.work.pauses.CopyFrom(pauses_pb(job.work.pauses))
-    if job.work.checkpoints != NO_CHECKPOINTS:
-        message.work.checkpoints.CopyFrom(checkpoints_pb(job.work.checkpoints))
-    if job.work.streak.round:
+    if job.scaling.decisions.number:
+        message.work.decisions.CopyFrom(decisions_pb(job.scaling.decisions))
+    if job.failures.pauses != NO_PAUSES:
+        message.work.pauses.CopyFrom(pauses_pb(job.failures.pauses))
+    if job.scaling.checkpoints != NO_CHECKPOINTS:
+        message.work.checkpoints.CopyFrom(checkpoints_pb(job.scaling.checkpoints))
+    if job.failures.streak.round:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job))))
 
 
@@ -187,7 +187,7 @@ def add_hosts(message: pb.DesiredState, job: Job, now: float) -> None:
 
 def add_alerts(message: pb.DesiredState, job: Job) -> None:
     """Add the job's alerts, and what nodes must know to raise or to heal one."""
-    if job.vitals.alerts:
+    if job.diagnosis.alerts:
         message.work.alerts.extend(alerts_pb(alerts.to_print(job)))
     if job.running is not None and job.running.done:
         message.work.has_finished_node = True
@@ -204,8 +204,9 @@ def add_check(message: pb.DesiredState, job: Job) -> None:
         message.peer_check.node_uids.extend(nodes)
         for offer in offers:
             message.peer_check.offers.add(offer_id=offer.offer_id, address=offer.address, port=offer.port)
-        if job.peer_check.library:
-            message.peer_check.library = job.peer_check.library
-            for node in filter(None, map(job.nodes.get, {*job.peer_check.members, *job.peer_check.apart})):
+        if job.failures.peer_check.library:
+            message.peer_check.library = job.failures.peer_check.library
+            check = job.failures.peer_check
+            for node in filter(None, map(job.nodes.get, {*check.members, *check.apart})):
                 if node.offer is not None and node.paths:
                     message.peer_check.paths[node.offer.offer_id].MergeFromString(node.paths)

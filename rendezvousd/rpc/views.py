@@ -121,9 +121,9 @@ class Views:
 
     async def job_for(self, caller: Caller, job_entry: JobEntry) -> bytes:
         """Return the JobView of a job, as this caller may see it."""
-        if caller.owns(job_entry.job.users):
+        if caller.owns(job_entry.job.identity.users):
             data = await self.job(job_entry)
-            if caller.owns(job_entry.job.users):  # another user's job may have replaced it meanwhile
+            if caller.owns(job_entry.job.identity.users):  # another user's job may have replaced it meanwhile
                 return data
         return state_of(self._head(job_entry))
 
@@ -141,7 +141,7 @@ class Views:
                     data = await self.job_for(caller, job_entry)
                 else:
                     data = self._head(job_entry)
-                    data = data if caller.owns(job_entry.job.users) else state_of(data)
+                    data = data if caller.owns(job_entry.job.identity.users) else state_of(data)
                 pieces += (_JOBS_TAG, _varint(len(data)), data)
             await asyncio.sleep(0)
         others = self.engine.unserved.keys() | self.engine.cordons.jobs(self.engine.now())
@@ -238,7 +238,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         busy=busy_worker(job),
         left_over=(shape.usable(job) if job.lineup.places else job.counts.usable)
         - shape.usable(job) // job.spec.unit * job.spec.unit,
-        went_back=job.work.went_back,
+        went_back=job.status.went_back,
         awaits_save=saves.awaited(job),
         rescue_from=trainings.rescue_from(job),
         recurring_error=_recurring_error(job),
@@ -249,7 +249,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         advice=avoidable.advice(engine.history.costs(job), sum(spent.values())),
     )
     _add_parts(view, job)
-    if (newest := job.work.checkpoints.newest) is not None:
+    if (newest := job.scaling.checkpoints.newest) is not None:
         view.checkpoint.CopyFrom(pb.Checkpoint(**asdict(newest)))
         view.checkpoint_age_ms = max(0, int((engine.history.unix() - newest.unix_s) * 1000))
     if round_ is not None:
@@ -286,7 +286,7 @@ def _add_parts(view: pb.JobView, job: Job) -> None:
 
 
 def _recurring_error(job: Job) -> str:
-    streak = job.work.streak
+    streak = job.failures.streak
     error = recurring.describe(streak)
     return "; ".join(filter(None, (error, recurring.describe_tries(streak)))) if error else ""
 
@@ -303,7 +303,7 @@ def _nodes_view(
     view = pb.JobView()
     for node in nodes:
         silent_s, progress = engine.last_report(job.run_id, node.uid)
-        is_silent = node.uid in job.silence.nodes
+        is_silent = node.uid in job.failures.silence.nodes
         state_s = silent_s if is_silent else engine.now() - node.state_at
         shown = view.nodes.add(
             node_uid=node.uid,
@@ -320,7 +320,7 @@ def _nodes_view(
             unfit=_why_unfit(node),
             health_warning=_health_warning(job, node),
             domain=node.domain,
-            is_suspect=bool(job.hosts.cases) and job.case_of(node) is not None,
+            is_suspect=bool(job.failures.hosts.cases) and job.case_of(node) is not None,
             role="" if node.spec.is_service else node.spec.role,
             service=node.spec.role if node.spec.is_service else "",
         )

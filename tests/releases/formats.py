@@ -7,8 +7,12 @@ from importlib.util import find_spec
 
 import msgspec
 
-from rendezvousd.core.persistence import records
 from rendezvousd.leader import kept_history, timeline_records
+
+if find_spec("rendezvousd.core.persistence") is not None:
+    from rendezvousd.core.persistence import records
+else:  # 0.12
+    from rendezvousd.core import records
 
 LAST_WORDS = [timeline_records.LastWords] if timeline_records.VERSION > (1, 0) else []
 FORMATS = {

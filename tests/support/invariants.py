@@ -211,12 +211,14 @@ class InvariantChecker(ReportRecords):
         cause = after.round.cause if after.round is not None and after.round.broken_at == now else None
         if cause is None or cause.kind is not CauseKind.HARDWARE or self.record is None or self.record.causes:
             return
-        vitals = {uid: self.words[uid].work.vitals for uid in self.record.members}
+        vitals = {uid: self.words[uid].work.for_diagnosis.vitals for uid in self.record.members}
         own = vitals.pop(cause.uid)
         is_odd = {it.value for it in own.sums} - {it.value for other in vitals.values() for it in other.sums}
         probes = [it.probe_ns for other in vitals.values() for it in other.speeds]
         is_slow = any(it.probe_ns > min(probes) for it in own.speeds) and self._ready_strangers(self.record.uid)
-        passing = sum(fault.host.name == cause.name and fault.error == PASSING_NAN for fault in after.hosts.faults)
+        passing = sum(
+            fault.host.name == cause.name and fault.error == PASSING_NAN for fault in after.failures.hosts.faults
+        )
         has_erred = self._faults(after, cause.name, Kind.NUMBERS) + passing > 1 and self._ready_strangers(
             self.record.uid
         )
@@ -300,7 +302,7 @@ class InvariantChecker(ReportRecords):
         for uid, word in self.words.items():
             if word.worker_group is not None and word.worker_group.alive:
                 assert self._overstayed(before, uid, now), f"sealed over live workers on {uid}"
-                writes = word.work is not None and word.work.rescue.state is RescueState.WRITES
+                writes = word.work is not None and word.work.rescue_state is RescueState.WRITES
                 assert not writes or word.worker_group.round_uid != before.watermark.round_uid, f"{uid} writes"
         if last is not None:
             self._verdict_is_complete(before, last, now)
@@ -349,7 +351,7 @@ class InvariantChecker(ReportRecords):
     def _members_first(self, before: Job, after: Job, last: RoundRecord, round_: Round, now: float) -> None:
         seated = {s.uid for s in round_.members}
         assert last.broken_at is not None
-        retries = before.vitals.retry, after.vitals.retry  # the last report may have named the origin
+        retries = before.diagnosis.retry, after.diagnosis.retry  # the last report may have named the origin
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
             excused = excused or (uid in after.nodes and after.nodes[uid].counted.version in after.outvoted)
@@ -361,14 +363,14 @@ class InvariantChecker(ReportRecords):
             is_suspect = any(retry and retry.suspect and retry.suspect.name == name for retry in retries)
             if self._faults(before, name, Kind.NUMBERS, Kind.SLOW) or is_suspect:
                 continue
-            assert before.spec.unit > 1 or before.work.node_counts, f"live member {uid} lost its seat"
+            assert before.spec.unit > 1 or before.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:
                 rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
             assert not rivals, f"member {uid} is a spare, and a newcomer has a seat that it could have"
 
     def _faults(self, job: Job, name: str, *kinds: Kind) -> int:
-        return sum(fault.host.name == name and fault.kind in kinds for fault in job.hosts.faults)
+        return sum(fault.host.name == name and fault.kind in kinds for fault in job.failures.hosts.faults)
 
     def _is_unfit(self, uid: NodeUid) -> bool:
         """Return whether the node reports a failed check, other than one that most nodes fail."""
@@ -401,7 +403,9 @@ class InvariantChecker(ReportRecords):
         self._verdict_is_complete(before, record, now)
         first = min(record.causes, key=lambda e: (not e.hopeless, e.victim, e.at))
         is_cut = any(False in it.reached.values() for it in after.nodes.values() if it.reached)
-        if before.peer_check.members and (is_cut or any(it.kind == "network" for it in after.vitals.alerts)):
+        if before.failures.peer_check.members and (
+            is_cut or any(it.kind == "network" for it in after.diagnosis.alerts)
+        ):
             cause = after.last_cause if sealed else after.round.cause
             if cause.kind is CauseKind.NETWORK:  # Broken links
                 assert first.victim or first.kind is CauseKind.WORKER_HUNG
@@ -420,9 +424,9 @@ class InvariantChecker(ReportRecords):
                 f"blamed {blamed.kind} of {blamed.uid}: {record}"
             )
         fault = first.kind.is_failure
-        is_refused = fault and after.work.node_counts and len(record.seats) not in after.work.node_counts
-        is_for_slots = after.work.has_excused_slots and not before.work.has_excused_slots
-        assert not is_for_slots or after.nodes[first.uid].work.recap.blames_slots
+        is_refused = fault and after.node_counts and len(record.seats) not in after.node_counts
+        is_for_slots = after.failures.has_excused_slots and not before.failures.has_excused_slots
+        assert not is_for_slots or after.nodes[first.uid].work.for_failures.recap.blames_slots
         if (
             is_refused
             or is_for_slots
@@ -493,11 +497,11 @@ class InvariantChecker(ReportRecords):
 
     def _one_writer(self, before: Job, after: Job) -> None:
         """Check that a new writer has the greatest step, and that no other node writes."""
-        old, plan = before.work.rescue, after.work.rescue
+        old, plan = before.rescue.plan, after.rescue.plan
         if plan is None or not plan.writer or plan.outcome or plan == old:
             return
         rescues = {
-            uid: word.work.rescue
+            uid: word.work.for_rescue.rescue
             for uid, word in self.words.items()
             if word.work and word.worker_group and word.worker_group.round_uid == plan.round_uid
         }
@@ -637,7 +641,7 @@ def _count(job: Job) -> NodeCounts:
     usable = [n for n in usable if not (n.overdue or n.unfit or n.is_outside)]
     out = [n for n in everyone if n.leaving is None and n.cooling_until_at is not None]
     busy = [n for n in everyone if n.offer_state is OfferState.BUSY and not n.overdue]
-    rescues = Counter(n.work.rescue.state for n in busy if n.work is not None)
+    rescues = Counter(n.work.rescue_state for n in busy if n.work is not None)
     return NodeCounts(
         members=sum(map(seated, nodes)),
         members_ready=sum(map(seated, ready)),

@@ -138,7 +138,7 @@ class ReportRecords:
     def _rescues(self) -> bool:
         """Return whether a node keeps its workers for a rescue."""
         states = (RescueState.ARMED, RescueState.HOLDS, RescueState.WRITES)
-        return any(it.work is not None and it.work.rescue.state in states for it in self.words.values())
+        return any(it.work is not None and it.work.rescue_state in states for it in self.words.values())
 
     def _wants(self, before: Job, kind: CauseKind, uid: NodeUid, grace_s: float, now: float) -> None:
         if before.running is None and uid not in self.drains:
@@ -151,7 +151,9 @@ class ReportRecords:
         """Note that the daemon itself wants an agreed stop, to let nodes in."""
         wanted = after.running.stop if after.running is not None else None
         if wanted is not None and self.stop is None:
-            all_save = all(it.work is not None and it.work.saves for it in after.nodes.values() if it.member)
+            all_save = all(
+                it.work is not None and it.work.for_scaling.saves for it in after.nodes.values() if it.member
+            )
             assert before.spec.grow is Grow.POLITE or after.spec.scale_grace_s or all_save
             assert before.counts.newcomers_ready or after.counts.newcomers_ready or self._surplus(after.spec)
             self.stop = AgreedStop(wanted.cause.kind, NodeUid(""), wanted.until_at)
@@ -163,7 +165,9 @@ class ReportRecords:
         cause = after.running.stop.cause if after.running is not None and after.running.stop else after.round.cause
         if cause is not None and cause.kind in (CauseKind.GROWTH, CauseKind.OPERATOR):
             answers = [it.work for uid, it in self.words.items() if uid in self.record.members - self.record.out]
-            assert not any(it is not None and it.answers and it.busy for it in answers), "Busy workers"
+            assert not any(it is not None and it.for_scaling.answers and it.for_scaling.busy for it in answers), (
+                "Busy workers"
+            )
         if after.running is None and self._asks_first() and (surplus := self._surplus(after.spec)):
             self.record.out.update(surplus)
             if cause.kind is CauseKind.OPERATOR:
@@ -380,7 +384,7 @@ class ReportRecords:
     def _overstayed(self, job: Job, uid: NodeUid, now: float) -> bool:
         """Return whether a node used up its grace, or its time from stopped to the next offer. A node that only
         waits for core dumps has no grace."""
-        if (work := self.words[uid].work) is not None and work.vitals.only_dumps:
+        if (work := self.words[uid].work) is not None and work.for_diagnosis.vitals.only_dumps:
             return True
         since = self.busy_since.get(uid, now)
         if self.record is not None and self.record.broken_at is not None and uid in self.record.members:

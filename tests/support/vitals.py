@@ -10,6 +10,7 @@ from rendezvousd.common.model import NOT_FINITE, Rescue, RescueState
 from rendezvousd.common.vitals import RankSpeed, RefusedUpdate, ReplicaSum, Vitals
 from rendezvousd.core.work import Work
 from tests.support.job_sim import failure
+from tests.support.work import work_with
 
 _windows = count(1)
 
@@ -19,7 +20,7 @@ def members(sim):
 
 
 def measures(sim, node, **vitals):
-    node.work = replace(node.work or Work(), vitals=Vitals(**vitals))
+    node.work = work_with(node.work, vitals=Vitals(**vitals))
     sim.report(node)
 
 
@@ -46,12 +47,12 @@ def window(sim, *, armed=True, on_gpu=False, **of_rank_1):
     sim.wait(15)
     for rank, node in enumerate(members(sim)):
         usual = RankSpeed(rank=rank, window=next(_windows), own=0.2, data=0.05, probe_ns=100, on_gpu=on_gpu)
-        node.work = Work(rescue=Rescue(state=RescueState.ARMED if armed else RescueState.NONE))
+        node.work = work_with(rescue=Rescue(state=RescueState.ARMED if armed else RescueState.NONE))
         measures(sim, node, speeds=(replace(usual, **of_rank_1) if rank == 1 else usual,))
 
 
 def let_go(sim):
     """No worker is busy, so a swap can happen."""
     for node in members(sim):
-        node.work = replace(node.work, answers=True, rescue=Rescue())
+        node.work = work_with(node.work, answers=True, rescue=Rescue())
     sim.exchange()

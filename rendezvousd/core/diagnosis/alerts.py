@@ -52,51 +52,51 @@ def adopt(job: Job, reported: Iterable[Alert]) -> Job:
     Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
     """
     for alert in reported:
-        if sum((it.kind, it.round) == (alert.kind, alert.round) for it in job.vitals.alerts) < NAMES_MAX:
+        if sum((it.kind, it.round) == (alert.kind, alert.round) for it in job.diagnosis.alerts) < NAMES_MAX:
             job = _with(job, alert)
     return job
 
 
 def _with(job: Job, alert: Alert) -> Job:
-    known = job.vitals.alerts
+    known = job.diagnosis.alerts
     return remember(
-        job, alerts=known if alert in known else (*known, alert)[-KEPT:], over=job.vitals.over - {alert.kind}
+        job, alerts=known if alert in known else (*known, alert)[-KEPT:], over=job.diagnosis.over - {alert.kind}
     )
 
 
 def end(job: Job, kind: str) -> Job:
     """Return the job in which the last alert of this kind no longer applies."""
-    return remember(job, over=job.vitals.over | {kind})
+    return remember(job, over=job.diagnosis.over | {kind})
 
 
 def renew(job: Job, kind: str) -> Job:
     """Return the job in which the last alert of this kind applies again."""
-    return remember(job, over=job.vitals.over - {kind})
+    return remember(job, over=job.diagnosis.over - {kind})
 
 
 def standing(job: Job) -> list[Alert]:
     """Return the last alert of each kind, if it still applies."""
     running = job.running.number if job.running is not None else None
-    last = {it.kind: it for it in job.vitals.alerts if it.kind not in job.vitals.over}
+    last = {it.kind: it for it in job.diagnosis.alerts if it.kind not in job.diagnosis.over}
     rounds = dict.fromkeys(_OF_RUNNING_ROUND, running) | {NETWORK: job.watermark.round}
     return [it for it in last.values() if rounds.get(it.kind, it.round) == it.round]
 
 
 def to_print(job: Job) -> list[Alert]:
     """Return the alerts for the nodes. A node may see no desired state between two rounds."""
-    recent = (alert for alert in job.vitals.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
+    recent = (alert for alert in job.diagnosis.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
     # A node that returns or joins must not report a silence or a stall that is over.
     return [alert for alert in recent if alert.kind not in (SILENCE, STALL, WAIT) or alert in standing(job)]
 
 
 def remember(job: Job, **changes: object) -> Job:
-    """Return the job with these fields of its JobVitals."""
-    return replace(job, vitals=replace(job.vitals, **changes))
+    """Return the job with these fields of its JobDiagnosis."""
+    return replace(job, diagnosis=replace(job.diagnosis, **changes))
 
 
 def of_round(job: Job) -> RoundVitals:
     """Return what was measured in the last round."""
-    return job.vitals.of_round if job.vitals.round == job.watermark.round else _UNMEASURED
+    return job.diagnosis.of_round if job.diagnosis.round == job.watermark.round else _UNMEASURED
 
 
 def measured(job: Job, **changes: object) -> Job:

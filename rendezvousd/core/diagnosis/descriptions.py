@@ -30,7 +30,7 @@ def compare(job: Job, members: Sequence[Node]) -> Job:
         if node.description:
             groups[node.description].append(node)
     if len(groups) < 2:
-        return alerts.remember(alerts.end(job, NODES_DIFFER), odd=Map()) if job.vitals.odd else job
+        return alerts.remember(alerts.end(job, NODES_DIFFER), odd=Map()) if job.diagnosis.odd else job
     usual = max(groups, key=lambda it: len(groups[it]))  # the first of several, so that of the lowest rank
     names, values = [it.name for it in groups.pop(usual)], dict(usual)
     odd, texts = {}, []

@@ -95,9 +95,9 @@ def _swap(job: Job, uid: NodeUid, now: float) -> Job:
     node = job.nodes.get(uid)
     if node is None:
         return job
-    if not any(fault.kind is Kind.SLOW for fault in job.hosts.of(node.key)):
+    if not any(fault.kind is Kind.SLOW for fault in job.failures.hosts.of(node.key)):
         job = bad_hosts.add(job, node.key, Kind.SLOW, "a slow probe", now)
-    if node.work is None or node.work.rescue.state is not RescueState.ARMED:
+    if node.work is None or node.work.rescue_state is not RescueState.ARMED:
         return job
     if job.case_of(node) is None or not spares.has_spare_for(job, node):
         return job

@@ -1,4 +1,4 @@
-"""What the daemon remembers of the vitals of a job. None of it is stored: a new leader measures again."""
+"""What a job remembers of its alerts, and of the vitals of its workers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
+from rendezvousd.core.durability import InHistory, Transient
 from rendezvousd.core.membership.host import Host
 
 
@@ -70,13 +71,13 @@ class Retry(Struct, frozen=True, kw_only=True):
         return self.attempts > 1 and not self.is_passed and self.suspect == host
 
 
-class JobVitals(Struct, frozen=True, kw_only=True):
-    """Of all rounds."""
+class JobDiagnosis(Struct, frozen=True, kw_only=True):
+    """The alerts of a job, and what the measurements of its workers have shown so far."""
 
-    alerts: tuple[Alert, ...] = ()  # the newest last
-    over: frozenset[str] = frozenset()  # kinds whose last alert no longer applies
-    retry: Retry | None = None
-    healed: frozenset[str] = frozenset()  # names of nodes whose odd replica has got the weights of the majority
-    odd: Map[str, str] = Map()  # by node uid: how its description differs, for people
-    round: int = 0  # that `of_round` belongs to
-    of_round: RoundVitals = RoundVitals()
+    alerts: InHistory[tuple[Alert, ...]] = ()  # the newest last
+    over: InHistory[frozenset[str]] = frozenset()  # kinds whose last alert no longer applies
+    odd: InHistory[Map[str, str]] = Map()  # by node uid: how its description differs, for people
+    retry: Transient[Retry | None] = None
+    healed: Transient[frozenset[str]] = frozenset()  # names of nodes whose odd replica has got the majority's weights
+    round: Transient[int] = 0  # that `of_round` belongs to
+    of_round: Transient[RoundVitals] = RoundVitals()

@@ -34,7 +34,7 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
     because each rank waits wherever it next reads a result from its GPU.
     """
     failure = round_.causes[0].failure
-    if failure is None or not failure.likely_secondary or job.peer_check.round_uid == round_.uid:
+    if failure is None or not failure.likely_secondary or job.failures.peer_check.round_uid == round_.uid:
         return job, None
     groups = ((seat, job.nodes[seat.uid].worker_group) for seat in round_.seats if seat.uid in job.nodes)
     found = [

@@ -16,10 +16,10 @@ _NOTHING = Work()
 def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     """Return the job after this node's report. `before`: what it had reported."""
     work, before = node.work or _NOTHING, before or _NOTHING
-    if work.alerts:
-        raised = [it for it in work.alerts if it not in before.alerts]
+    if work.for_diagnosis.alerts:
+        raised = [it for it in work.for_diagnosis.alerts if it not in before.for_diagnosis.alerts]
         job = bad_numbers.note_alerts(alerts.adopt(job, raised), raised)
-    new, old, round_, group = work.vitals, before.vitals, job.running, node.worker_group
+    new, old, round_, group = work.for_diagnosis.vitals, before.for_diagnosis.vitals, job.running, node.worker_group
     if new == old or round_ is None or not node.member or group is None or group.round_uid != round_.uid:
         return job
     if new.has_chaos and not old.has_chaos:

@@ -40,41 +40,43 @@ def shortened(text: str) -> str:
 def add(job: Job, host: Host, kind: Kind, text: str, now: float) -> Job:
     """Return the job after a detector has measured a fault of this host."""
     fault = Fault(host=host, kind=kind, round=job.watermark.round, text=shortened(text))
-    return review(job, job.hosts.aged(now).append(fault), now)
+    return review(job, job.failures.hosts.aged(now).append(fault), now)
 
 
 def withdraw(job: Job, faults: list[Fault], why: str, now: float) -> Job:
     """Return the job without these faults, which no longer apply."""
-    return review(job, job.hosts.without(faults), now, {fault.host: why for fault in faults}) if faults else job
+    return (
+        review(job, job.failures.hosts.without(faults), now, {fault.host: why for fault in faults}) if faults else job
+    )
 
 
 def review(job: Job, ledger: Ledger, now: float, refuted: Mapping[Host, str] | None = None) -> Job:
     """Return the job with this ledger, its standings, and an alert for each change. `refuted`: why hosts are sound."""
     ledger = _evaluated(job, ledger, now)
     cleared = list(ledger.cleared)
-    for old in job.hosts.cases:
+    for old in job.failures.hosts.cases:
         host = old.fault.host
         new = ledger.case_of(host)
         why = (refuted or {}).get(host, "")
         if why and old.verdict.is_confirmed:
             cleared.append(old.verdict.machine)
-        if not why and old.verdict.evidence == BREAKS and now < job.hosts.at + old.lasts_s:
+        if not why and old.verdict.evidence == BREAKS and now < job.failures.hosts.at + old.lasts_s:
             why = FADED if standing(ledger.of(host)) is None else ""
         if why and new is None:
             job = alerts.add(job, BAD_NODE, f"{host_of(host.name, old.verdict.machine)} is cleared: {why}")
     for case in ledger.cases:
-        if _is_news(job.hosts.case_of(case.fault.host), case):
+        if _is_news(job.failures.hosts.case_of(case.fault.host), case):
             job = alerts.add(job, BAD_NODE, case.verdict.text)
-    if job.hosts.cases and not ledger.cases:
+    if job.failures.hosts.cases and not ledger.cases:
         job = alerts.end(job, BAD_NODE)
     bad = {case.verdict.machine for case in ledger.cases if case.verdict.is_confirmed}
     cleared = [machine for machine in dict.fromkeys(cleared) if machine not in bad]
-    return replace(job, hosts=replace(ledger, cleared=tuple(cleared[-CASES_MAX:])))
+    return replace(job, failures=replace(job.failures, hosts=replace(ledger, cleared=tuple(cleared[-CASES_MAX:]))))
 
 
 def has_room(job: Job, *hosts: Host) -> bool:
     """Return whether the limit on verdicts allows one for each of these hosts."""
-    return len({*hosts, *(case.fault.host for case in job.hosts.cases if _is_limited(case))}) <= _limit(job)
+    return len({*hosts, *(case.fault.host for case in job.failures.hosts.cases if _is_limited(case))}) <= _limit(job)
 
 
 def _limit(job: Job) -> int:
@@ -97,11 +99,11 @@ def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
     ledger = ledger.aged(now)
     ledger = replace(ledger, faults=tuple(filter(is_in_window, ledger.faults)))
     found = [case for record in ledger.by_host().values() if (case := standing(record)) is not None]
-    found.sort(key=lambda case: (-case.severity, not _is_limited(job.hosts.case_of(case.fault.host))))
+    found.sort(key=lambda case: (-case.severity, not _is_limited(job.failures.hosts.case_of(case.fault.host))))
     cases = []
     for place, case in enumerate(found[:CASES_MAX]):
         verdict = case.verdict
-        old = job.hosts.case_of(case.fault.host)
+        old = job.failures.hosts.case_of(case.fault.host)
         if place >= _limit(job):
             verdict = replace(verdict, is_confirmed=False, may_exit=False)
         elif old is not None and verdict.is_confirmed and not _is_news(old, case):
@@ -120,11 +122,11 @@ def adopt(job: Job, kept: Ledger, number: int, now: float) -> Job:
     faults = list(replace(kept, at=job.began_at).aged(now).faults)
     faults += (
         fault
-        for fault in job.hosts.aged(now).faults
+        for fault in job.failures.hosts.aged(now).faults
         if fault.round > number or (fault.is_in_row and (fault.host.name, fault.round) not in known)
     )
     ledger = reduce(Ledger.append, faults, Ledger(at=now, cleared=kept.cleared))
-    return replace(job, hosts=_evaluated(job, ledger, now))
+    return replace(job, failures=replace(job.failures, hosts=_evaluated(job, ledger, now)))
 
 
 def is_named(host: Host, node: Node) -> bool:
@@ -138,19 +140,19 @@ def inherit(job: Job, node: Node, now: float) -> Job:
     A scheduler gives a bad host back, in a pod with another name. So a new launcher inherits the record of its machine,
     unless the earlier one still lives, or both were alive at its last fault. A name on another machine inherits none.
     """
-    if not job.hosts.faults:
+    if not job.failures.hosts.faults:
         return job
     key = node.key
-    near = {fault.host: fault for fault in job.hosts.faults if fault.host.machine in ("", key.machine)}
+    near = {fault.host: fault for fault in job.failures.hosts.faults if fault.host.machine in ("", key.machine)}
     hosts = [host for host, last in near.items() if host != key and _is_heir(job, node, last)]
     if not hosts:
         return job
-    ledger = job.hosts.amend([fault for fault in job.hosts.faults if fault.host in hosts], host=key)
+    ledger = job.failures.hosts.amend([fault for fault in job.failures.hosts.faults if fault.host in hosts], host=key)
     cases = (
         replace(case, fault=replace(case.fault, host=key)) if case.fault.host in hosts else case
         for case in ledger.cases
     )
-    return review(replace(job, hosts=replace(ledger, cases=tuple(cases))), ledger, now)
+    return review(replace(job, failures=replace(job.failures, hosts=replace(ledger, cases=tuple(cases)))), ledger, now)
 
 
 def _is_heir(job: Job, node: Node, last: Fault) -> bool:
@@ -158,14 +160,14 @@ def _is_heir(job: Job, node: Node, last: Fault) -> bool:
         return last.host.name == node.name
     if node.started_at is None or job.recovering is not None:
         return False
-    has_come_later = node.started_at >= job.hosts.at - last.age_s
+    has_come_later = node.started_at >= job.failures.hosts.at - last.age_s
     return has_come_later and not any(other.key == last.host for other in job.nodes.values())
 
 
 def with_pause(job: Job, node: Node, now: float) -> Node:
     """Return a new node that sits out the rest of its host's pause."""
-    for fault in job.hosts.of(node.key):
-        until_at = job.hosts.at - fault.age_s + pause_s(job.spec.timing, fault.pause - 1)
+    for fault in job.failures.hosts.of(node.key):
+        until_at = job.failures.hosts.at - fault.age_s + pause_s(job.spec.timing, fault.pause - 1)
         if fault.pause and now < until_at:
             node = replace(node, cooling_until_at=until_at, sits_out=fault.sit_out)
     return node
@@ -198,26 +200,28 @@ def end_pauses(job: Job, now: float) -> Job:
 
 def settle(job: Job, now: float) -> Job:
     """Return the job after all that the passing of time shows about its hosts."""
-    for case in job.hosts.cases:
+    for case in job.failures.hosts.cases:
         if job.round is not None and _is_tested(job, case) and _is_outlasted(job, job.round, case, now):
             return settle(_conclude(job, job.round, case, now), now)
         if case.fault.kind is Kind.NO_START and not case.fault.outlasted and _has_waited_in_vain(job):
-            return settle(review(job, job.hosts.amend([case.fault], outlasted=Outlasted.WITHOUT_RANKS), now), now)
+            return settle(
+                review(job, job.failures.hosts.amend([case.fault], outlasted=Outlasted.WITHOUT_RANKS), now), now
+            )
         if now >= _ends_at(job, case):
-            return settle(review(job, job.hosts, now), now)
+            return settle(review(job, job.failures.hosts, now), now)
     return job
 
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
-    if job.running is None or not job.hosts.cases:
+    if job.running is None or not job.failures.hosts.cases:
         return None
-    tests = (_outlasted_at(job, job.running, case) for case in job.hosts.cases if _is_tested(job, case))
-    return min([*tests, *(_ends_at(job, case) for case in job.hosts.cases)])
+    tests = (_outlasted_at(job, job.running, case) for case in job.failures.hosts.cases if _is_tested(job, case))
+    return min([*tests, *(_ends_at(job, case) for case in job.failures.hosts.cases)])
 
 
 def _ends_at(job: Job, case: Standing) -> float:
-    return job.hosts.at + case.lasts_s + 1  # the second keeps rounding from repeating the review
+    return job.failures.hosts.at + case.lasts_s + 1  # the second keeps rounding from repeating the review
 
 
 def _is_tested(job: Job, case: Standing) -> bool:
@@ -229,7 +233,7 @@ def _is_tested(job: Job, case: Standing) -> bool:
 
 def _outlasted_at(job: Job, round_: Round, case: Standing) -> float:
     assert case.outlasted_after_s is not None
-    awaits_step = case.fault.kind is Kind.NO_START and job.work.streak.has_steps
+    awaits_step = case.fault.kind is Kind.NO_START and job.failures.streak.has_steps
     return round_.sealed_at + case.outlasted_after_s + (LONG_ROUND_S if awaits_step else 0.0)
 
 
@@ -239,14 +243,14 @@ def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
         has_succeeded = job.ending.outcome is Outcome.SUCCEEDED
         return is_of_start and has_succeeded and job.ending.at - round_.sealed_at >= case.fault.ran_s
     holder = job.nodes.get(round_.members[min(case.fault.group_rank, len(round_.index) - 1)].uid)
-    has_begun = holder is not None and holder.work is not None and holder.work.begun_round == round_.number
+    has_begun = holder is not None and holder.work is not None and holder.work.for_failures.begun_round == round_.number
     return (has_begun and is_of_start) or now >= _outlasted_at(job, round_, case)
 
 
 def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
     """Return the job whose round has got further than the fault of this case let the earlier ones."""
     host = case.fault.host
-    record = job.hosts.of(host)
+    record = job.failures.hosts.of(host)
     if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):
         outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.index) else Outlasted.WITHOUT_RANKS
     elif case.fault.kind is Kind.NO_START:
@@ -254,7 +258,7 @@ def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
         return withdraw(job, starts, "its workers start again", now)
     else:
         outlasted = Outlasted.HERE
-    return review(job, job.hosts.amend(record, outlasted=outlasted, tested_round=round_.number), now)
+    return review(job, job.failures.hosts.amend(record, outlasted=outlasted, tested_round=round_.number), now)
 
 
 def _has_waited_in_vain(job: Job) -> bool:

@@ -23,7 +23,7 @@ from rendezvousd.core.round import Round
 
 def note_success(job: Job, now: float) -> Job:
     """Count the retried step as passed if all workers of the round have succeeded."""
-    round_, retry = job.round, job.vitals.retry
+    round_, retry = job.round, job.diagnosis.retry
     if round_ is None or retry is None or job.ending is not None or round_.done != len(round_.seats):
         return job
     return _passed(job, retry.step + 1, now)
@@ -39,7 +39,7 @@ def examine(job: Job, round_: Round, now: float) -> Examined:
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model mostly does.
     Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
     """
-    retry = job.vitals.retry
+    retry = job.diagnosis.retry
     if retry is not None and (retry.round == round_.number or round_.done == len(round_.seats)):
         return job, None
     first = round_.causes[0]
@@ -48,14 +48,16 @@ def examine(job: Job, round_: Round, now: float) -> Examined:
     if cause is None or not (cause is first or (first.failure is not None and first.failure.likely_secondary)):
         return job, None
     nodes = (it for it in job.nodes.values() if it.worker_group and it.worker_group.round_uid == round_.uid)
-    refused = sorted((it for node in nodes if node.work for it in node.work.vitals.refused), key=lambda it: it.rank)
+    refused = sorted(
+        (it for node in nodes if node.work for it in node.work.for_diagnosis.vitals.refused), key=lambda it: it.rank
+    )
     return _decide(job, round_, cause, refused, now) if refused else (job, None)
 
 
 def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate], now: float) -> Examined:
     step = min(it.step for it in refused)
     job = _passed(job, step, now)
-    last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
+    last, origins = job.diagnosis.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
     what = f"step {step} has gradients that are not finite"
     if last is None:  # a new leader knows only the cause of the round before
@@ -90,7 +92,7 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate],
 def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
     """Return the job after these alerts of a node. If a worker has left the retried step to its script, later steps
     prove nothing about a node."""
-    retry = job.vitals.retry
+    retry = job.diagnosis.retry
     if retry is None or not any(it.kind == GRADIENTS and it.round > retry.round for it in raised):
         return job
     return alerts.remember(job, retry=replace(retry, is_passed=True, is_left=True))
@@ -98,7 +100,7 @@ def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
 
 def _passed(job: Job, step: int, now: float) -> Job:
     """Return the job whose workers have reached the update of this step."""
-    retry = job.vitals.retry
+    retry = job.diagnosis.retry
     if retry is None or retry.is_passed or step <= retry.step:
         return job
     text = f"step {retry.step} is finite in attempt {retry.attempts + 1}, so the fault{retry.where} has left no trace"
@@ -118,13 +120,13 @@ def _count_faults(job: Job, host: Host, retry: Retry, now: float) -> Job:
     else:
         for _ in range(retry.attempts):
             job = bad_hosts.add(job, host, Kind.NUMBERS, f"step {retry.step}", now)
-    case = job.hosts.case_of(host)
+    case = job.failures.hosts.case_of(host)
     node = next((member for member in job.nodes.values() if member.member and member.key == host), None)
-    count = sum(fault.kind is Kind.NUMBERS or fault.error == PASSING_NAN for fault in job.hosts.of(host))
+    count = sum(fault.kind is Kind.NUMBERS or fault.error == PASSING_NAN for fault in job.failures.hosts.of(host))
     if case is None or count < 2 or node is None or job.round is None or job.round.done:
         return job
     # Without a rescue, a swap would cost all steps since the last checkpoint.
-    is_cheap = job.running is None or (node.work is not None and node.work.rescue.state is RescueState.ARMED)
+    is_cheap = job.running is None or (node.work is not None and node.work.rescue_state is RescueState.ARMED)
     if not is_cheap or not spares.has_spare_for(job, node):
         return job
     text = f"node {node.name} has computed bad numbers again"
@@ -162,10 +164,10 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...],
         return alerts.add(job, REPLICA, f"{text} from each other, and no majority shows which are right")
     text += " from those of the other replicas"
     seat = alerts.seat_of(round_, min(odd))
-    if not heals or seat.name in job.vitals.healed:
+    if not heals or seat.name in job.diagnosis.healed:
         return alerts.add(job, REPLICA, text)
     job = alerts.add(job, REPLICA, f"{text}; the job continues with the weights of the majority")
-    job = alerts.remember(job, healed=job.vitals.healed | {seat.name})
+    job = alerts.remember(job, healed=job.diagnosis.healed | {seat.name})
     return alerts.measured(job, repair=Repair(seat.uid, text))
 
 

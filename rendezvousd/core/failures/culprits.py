@@ -23,7 +23,7 @@ def has_own_rule(job: Job, round_: Round) -> bool:
     cause = round_.causes[0]
     if cause.failure is not None and cause.failure.kind in (PRELOAD, NOT_FINITE, PROBED):
         return True
-    return cause.kind.is_failure and bool(job.work.node_counts) and len(round_.seats) not in job.work.node_counts
+    return cause.kind.is_failure and bool(job.node_counts) and len(round_.seats) not in job.node_counts
 
 
 def is_fault(job: Job, round_: Round) -> bool:
@@ -123,7 +123,7 @@ def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
     node = job.nodes.get(uid)
     if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
         return None
-    return node.work.recap
+    return node.work.for_failures.recap
 
 
 def is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:

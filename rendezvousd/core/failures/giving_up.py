@@ -37,8 +37,8 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     if last is not None and apart_due_at_ is not None and now >= apart_due_at_:
         text = f"nodes reach the daemon, not each other, for {spec.timing.join_s:g} s (join timeout); {last.text}"
         return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=text), now)
-    if job.gathering and last is not None and job.backoff.short_rounds >= spec.timing.short_rounds_max:
-        count, short_s = job.backoff.short_rounds, spec.timing.short_round_s
+    if job.gathering and last is not None and job.scaling.backoff.short_rounds >= spec.timing.short_rounds_max:
+        count, short_s = job.scaling.backoff.short_rounds, spec.timing.short_round_s
         text = f"{count} rounds in a row lasted under {short_s:g} s; last: {last.text}"
         return end_failed(job, replace(last, kind=CauseKind.SHORT_ROUNDS, text=text), now)
     return job
@@ -46,6 +46,12 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
 
 def apart_due_at(job: Job) -> float | None:
     """Return when a job fails because its nodes reach the daemon but not each other, or None."""
-    if job.apart_at is None or not job.gathering or job.cause_open or job.round is None or not job.round.unreachable:
+    if (
+        job.failures.apart_at is None
+        or not job.gathering
+        or job.cause_open
+        or job.round is None
+        or not job.round.unreachable
+    ):
         return None
-    return job.apart_at + job.spec.timing.join_s
+    return job.failures.apart_at + job.spec.timing.join_s

@@ -53,7 +53,7 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
     cause, *others = round_.causes
     if (
         not cause.kind.is_failure
-        or job.peer_check.round_uid == round_.uid
+        or job.failures.peer_check.round_uid == round_.uid
         or (cause.failure and cause.failure.kind in (NO_RETRY, MISTAKE))
     ):
         return job, None

@@ -23,19 +23,19 @@ def note_hang(job: Job, round_: Round, culprits: Sequence[WorkerEvidence]) -> Jo
     stopped = stopped_in(round_.number, (worker.pause for worker in culprits))
     if stopped is None:
         return job
-    last = job.work.pauses.stopped
+    last = job.failures.pauses.stopped
     if last is not None and not last.has_passed and last.step == stopped.step and stopped.was_long:
         stopped = replace(stopped, restarts=last.restarts, max_restarts=last.max_restarts)
-    return _with(job, replace(job.work.pauses, stopped=stopped))
+    return _with(job, replace(job.failures.pauses, stopped=stopped))
 
 
 def note_charge(job: Job, round_: Round) -> Job:
     """Return the job after this round has used a restart."""
-    stopped = job.work.pauses.stopped
+    stopped = job.failures.pauses.stopped
     if stopped is None or stopped.round != round_.number:
         return job
     stopped = replace(stopped, restarts=stopped.restarts + 1, max_restarts=job.spec.max_restarts)
-    return _with(job, replace(job.work.pauses, stopped=stopped))
+    return _with(job, replace(job.failures.pauses, stopped=stopped))
 
 
 def adopt(job: Job, report: NodeReport, now: float) -> Job:
@@ -48,8 +48,8 @@ def adopt(job: Job, report: NodeReport, now: float) -> Job:
     """
     if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
         return job
-    known = job.work.pauses
-    merged = known.merge(report.work.pauses)
+    known = job.failures.pauses
+    merged = known.merge(report.work.for_failures.pauses)
     if merged == known:
         return job
     job = _with(job, merged)
@@ -62,7 +62,7 @@ def adopt(job: Job, report: NodeReport, now: float) -> Job:
 
 def _without_blame(job: Job, stopped: StoppedPause, now: float) -> Job:
     """Return the job in which this pause does not count against its host."""
-    hangs = [fault for fault in job.hosts.faults if fault.round == stopped.round and fault.error == HANG]
+    hangs = [fault for fault in job.failures.hosts.faults if fault.round == stopped.round and fault.error == HANG]
     return bad_hosts.withdraw(job, hangs, "its pause was no hang", now)
 
 
@@ -78,4 +78,4 @@ def _return_restarts(job: Job, stopped: StoppedPause) -> Job:
 
 
 def _with(job: Job, pauses: Pauses) -> Job:
-    return replace(job, work=replace(job.work, pauses=pauses))
+    return replace(job, failures=replace(job.failures, pauses=pauses))

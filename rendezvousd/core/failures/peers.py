@@ -42,27 +42,31 @@ def examine(job: Job, round_: Round, now: float) -> Examined:
     Why: All ranks fail alike, and the first one is often on a healthy node.
     Checked in tests/daemon/unit/core/failures/test_peers.py.
     """
-    if job.peer_check.round_uid != round_.uid:
-        if job.peer_check.members:
+    if job.failures.peer_check.round_uid != round_.uid:
+        if job.failures.peer_check.members:
             return job, None  # it is of an earlier round, and `settle` drops it
         job = _begin(job, round_, now)
-    due_at = job.peer_check.due_at
+    due_at = job.failures.peer_check.due_at
     return _finish(job, round_, now) if due_at is not None and (now >= due_at or _is_complete(job)) else (job, None)
 
 
 def settle(job: Job, now: float) -> Job:
     """Drop the check of an earlier round, and keep each node out that its peers still do not reach."""
-    round_, check = job.round, job.peer_check
+    round_, check = job.round, job.failures.peer_check
     if job.ending is not None:
         return job
     if round_ is None or (check.members and check.round_uid != round_.uid):
-        return replace(job, peer_check=PeerCheck()) if check.members or check.apart else job
+        return (
+            replace(job, failures=replace(job.failures, peer_check=PeerCheck()))
+            if check.members or check.apart
+            else job
+        )
     return _keep_apart(job, now) if check.apart else job
 
 
 def wanted(job: Job) -> tuple[tuple[NodeUid, ...], tuple[Offer, ...]] | None:
     """Return the nodes that must connect, and the offers to connect to. None: there are none."""
-    check = job.peer_check
+    check = job.failures.peer_check
     if not check.members and not check.apart:
         return None
     nodes = {*check.members, *(uid for others in check.apart.values() for uid in others)}
@@ -86,15 +90,20 @@ def _begin(job: Job, round_: Round, now: float) -> Job:
     if len(able) < 2:
         return job
     members = tuple(sorted(able[:MEMBERS_MAX], key=round_.index.__getitem__))
-    check = replace(job.peer_check, round_uid=round_.uid, members=members, due_at=now + CHECK_S)
+    check = replace(job.failures.peer_check, round_uid=round_.uid, members=members, due_at=now + CHECK_S)
     library = _library(job, round_) if only_victims else ""
-    return replace(job, peer_check=replace(check, library=library or (check.library if check.apart else "")))
+    return replace(
+        job,
+        failures=replace(
+            job.failures, peer_check=replace(check, library=library or (check.library if check.apart else ""))
+        ),
+    )
 
 
 def _library(job: Job, round_: Round) -> str:
     """Return the library whose path may be the reason for the round's failures. Empty: none. A path that the workers
     do not use may be broken in a healthy job."""
-    if job.work.reached is not None and job.work.reached.round == round_.number:
+    if job.status.reached is not None and job.status.reached.round == round_.number:
         return ""
     failure = round_.causes[0].failure
     error = "" if failure is None else failure.text[exception_at(failure.text) or 0 :].lower()
@@ -110,18 +119,20 @@ def _reaches(job: Job, uid: NodeUid, other: NodeUid) -> bool | None:
 
 
 def _is_complete(job: Job) -> bool:
-    members = [uid for uid in job.peer_check.members if uid in job.nodes]
+    members = [uid for uid in job.failures.peer_check.members if uid in job.nodes]
     return all(_reaches(job, uid, other) is not None for uid in members for other in members if uid != other)
 
 
 def _finish(job: Job, round_: Round, now: float) -> Examined:
     broken = _broken(job)
     out = _to_leave_out(broken, round_)
-    apart = job.peer_check.apart.update(
+    apart = job.failures.peer_check.apart.update(
         {it: tuple(uid for uid, to in broken if to == it and uid not in out) for it in out}
     )
-    library = job.peer_check.library
-    job = replace(job, peer_check=PeerCheck(round_uid=round_.uid, apart=apart, library=library))
+    library = job.failures.peer_check.library
+    job = replace(
+        job, failures=replace(job.failures, peer_check=PeerCheck(round_uid=round_.uid, apart=apart, library=library))
+    )
     if not broken:
         return job, None
     node, at = job.nodes[out[0]], min(it.at for it in round_.causes)
@@ -135,8 +146,10 @@ def _finish(job: Job, round_: Round, now: float) -> Examined:
 def _broken(job: Job) -> list[tuple[NodeUid, NodeUid]]:
     """Return the links that do not work. A node without any reply may have died, which is no fault of a link. But if
     the workers' path is known to fail, the same fault may hold up its messages to the daemon."""
-    is_known = job.peer_check.library and any(it.kind == NETWORK for it in alerts.standing(job))
-    members = [uid for uid in job.peer_check.members if uid in job.nodes and (is_known or job.nodes[uid].reached)]
+    is_known = job.failures.peer_check.library and any(it.kind == NETWORK for it in alerts.standing(job))
+    members = [
+        uid for uid in job.failures.peer_check.members if uid in job.nodes and (is_known or job.nodes[uid].reached)
+    ]
     unready = {uid for uid in members if is_known and job.nodes[uid].offer is None}
     links = ((uid, other) for uid in members if uid not in unready for other in members)
     return [(uid, other) for uid, other in links if other in unready or _reaches(job, uid, other) is False]
@@ -167,13 +180,13 @@ def _describe(job: Job, broken: list[tuple[NodeUid, NodeUid]]) -> str:
 def _keep_apart(job: Job, now: float) -> Job:
     """Extend the pause of each node that its peers still do not reach."""
     apart = {}
-    for uid, others in job.peer_check.apart.items():
+    for uid, others in job.failures.peer_check.apart.items():
         node = job.nodes.get(uid)
         if node is None or all(_reaches(job, other, uid) for other in others if other in job.nodes):
             continue
         apart[uid] = others
         if node.cooling_until_at is None or now >= node.cooling_until_at:
             job = update_node(job, replace(node, cooling_until_at=now + AGAIN_S), now)
-    if len(apart) == len(job.peer_check.apart):
+    if len(apart) == len(job.failures.peer_check.apart):
         return job
-    return replace(job, peer_check=replace(job.peer_check, apart=Map(apart)))
+    return replace(job, failures=replace(job.failures, peer_check=replace(job.failures.peer_check, apart=Map(apart))))

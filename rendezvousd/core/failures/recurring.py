@@ -29,9 +29,9 @@ def note(job: Job, round_: Round) -> tuple[Sighting, ...]:
     Why: A corrupt sample fails on whichever host reads it. Pauses for the hosts would only shrink the job.
     Checked in tests/daemon/sim/test_bad_data.py.
     """
-    sightings, cause = job.work.streak.sightings, round_.causes[0]
+    sightings, cause = job.failures.streak.sightings, round_.causes[0]
     recap = culprits.recap_of(job, round_, cause.uid)
-    if job.work.streak.round >= round_.number or recap is None or not _is_of_script(cause):
+    if job.failures.streak.round >= round_.number or recap is None or not _is_of_script(cause):
         return sightings
     assert cause.failure is not None
     error = culprits.error_in(replace(cause, failure=replace(cause.failure, kind="")))

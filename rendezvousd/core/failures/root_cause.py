@@ -41,7 +41,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
         return job
     if not round_.has_ended:
         return job
-    if job.peer_check.members:
+    if job.failures.peer_check.members:
         return job  # it may find another cause
     return _apply(job, round_, rule(job, round_, now), now)
 
@@ -52,18 +52,26 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
     if (trying := ruling.trying) is not None:
         retry_at = now + trying.pause_s if trying.pause_s else None
         replaced = cause.uid if trying.tries_spare else ""
-        work = replace(job.work, streak=trying.streak, streak_at=now, retry_at=retry_at, replaced=replaced)
-        job = replace(job, work=work)
+        job = replace(
+            job,
+            retry_at=retry_at,
+            failures=replace(job.failures, streak=trying.streak, streak_at=now, replaced=replaced),
+        )
         if trying.streak.was_free:
-            backoff = replace(backoff, short_rounds=min(backoff.short_rounds, job.backoff.short_rounds))
+            backoff = replace(backoff, short_rounds=min(backoff.short_rounds, job.scaling.backoff.short_rounds))
     if trying is not None and trying.was_try and ruling.note == trying.note:
         cause = replace(cause, try_note=ruling.note)
     else:
         cause = replace(cause, note="; ".join(filter(None, (cause.note, ruling.note))))
     final = replace(round_, final=True, causes=(cause, *others))
-    job = replace(job, round=final, backoff=backoff, apart_at=_apart_at(job, round_))
+    job = replace(
+        job,
+        round=final,
+        scaling=replace(job.scaling, backoff=backoff),
+        failures=replace(job.failures, apart_at=_apart_at(job, round_)),
+    )
     job = bad_hosts.review(job, ruling.ledger, now, ruling.refuted)
-    if recurring.of_round(job.work.streak.sightings, round_.number) is not None:
+    if recurring.of_round(job.failures.streak.sightings, round_.number) is not None:
         job = bad_hosts.end_pauses_of(job, ruling.refuted, now)
     for pause in ruling.pauses:
         node = job.nodes[pause.uid]
@@ -71,7 +79,7 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
             node = replace(node, unreachables=node.unreachables + 1)
         job = sit_out(job, node, now + pause.seconds, pause.why, now)
     if ruling.why is Why.SLOTS:
-        job = replace(job, work=replace(job.work, has_excused_slots=True))
+        job = replace(job, failures=replace(job.failures, has_excused_slots=True))
     if ruling.ending is not None:
         return end_failed(job, ruling.ending, now)
     return _charge(job, round_) if ruling.why is Why.FAILURE else job
@@ -81,9 +89,9 @@ def _apart_at(job: Job, round_: Round) -> float | None:
     """Return since when members of consecutive rounds have not reached each other. None: they have."""
     assert round_.broken_at is not None
     if round_.unreachable:
-        return job.apart_at if job.apart_at is not None else round_.sealed_at
+        return job.failures.apart_at if job.failures.apart_at is not None else round_.sealed_at
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.short_round_s
-    return None if lasted else job.apart_at  # a short round may have broken before a node noticed it
+    return None if lasted else job.failures.apart_at  # a short round may have broken before a node noticed it
 
 
 def _charge(job: Job, round_: Round) -> Job:

@@ -39,17 +39,17 @@ class Entry(Struct, frozen=True):
 
 def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool = False) -> Entry:
     """Return the ledger with this round. `was_try`: it was a try of an outage."""
-    if job.work.streak.round >= round_.number:  # an earlier daemon has entered it
+    if job.failures.streak.round >= round_.number:  # an earlier daemon has entered it
         uids = {_host_of(job, round_, uid): uid for uid in culprits.to_blame(job, round_)}
-        entered = (fault for fault in job.hosts.faults if fault.round == round_.number and fault.host in uids)
-        return Entry(job.hosts, {uids[fault.host]: fault for fault in entered}, {})
-    if (sighting := recurring.of_round(job.work.streak.sightings, round_.number)) is not None:
-        ledger, cleared = recurring.excuse(_with_seats(job, round_, end, job.hosts.aged(now), []), sighting)
+        entered = (fault for fault in job.failures.hosts.faults if fault.round == round_.number and fault.host in uids)
+        return Entry(job.failures.hosts, {uids[fault.host]: fault for fault in entered}, {})
+    if (sighting := recurring.of_round(job.failures.streak.sightings, round_.number)) is not None:
+        ledger, cleared = recurring.excuse(_with_seats(job, round_, end, job.failures.hosts.aged(now), []), sighting)
         return Entry(ledger, {}, cleared)
     is_fault = culprits.is_fault(job, round_)
     blamed = culprits.to_blame(job, round_) if is_fault else {}
-    ledger = job.hosts.aged(now)
-    job = replace(job, hosts=ledger)
+    ledger = job.failures.hosts.aged(now)
+    job = replace(job, failures=replace(job.failures, hosts=ledger))
     faults = {uid: _fault(job, round_, end, cause, now, was_try=was_try) for uid, cause in sorted(blamed.items())}
     if _cannot_start(job, round_, blamed, faults, was_try=was_try):
         faults = {uid: _as_failed_start(ledger, fault) for uid, fault in faults.items()}
@@ -88,7 +88,7 @@ def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: f
         share=_share(round_, seat),
         follows_progress=True,
     )
-    ledger = job.hosts.aged(now)
+    ledger = job.failures.hosts.aged(now)
     peers = seats.keys() - {host}
     faults = (replace(fault, others=fault.others + 1) if fault.host in peers else fault for fault in ledger.faults)
     return bad_hosts.review(job, replace(ledger, faults=tuple(faults)).append(new), now)
@@ -99,7 +99,7 @@ def _share(round_: Round, seat: Seat) -> float:
 
 
 def _host_of(job: Job, round_: Round, uid: NodeUid) -> Host:
-    node = job.nodes.get(uid) or next((loss.node for loss in job.losses if loss.node.uid == uid), None)
+    node = job.nodes.get(uid) or next((loss.node for loss in job.status.losses if loss.node.uid == uid), None)
     return Host(round_.seat_of(uid).name) if node is None else node.key
 
 
@@ -122,14 +122,14 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
         is_in_row=not is_lost and not culprits.is_victim(cause),
         is_of_network=culprits.is_victim(cause),
     )
-    before = [] if _has_returned(job.hosts, fault) else _with_same_ranks(job.hosts, fault)
+    before = [] if _has_returned(job.failures.hosts, fault) else _with_same_ranks(job.failures.hosts, fault)
     followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
     is_repair = cause.kind is CauseKind.HARDWARE and alerts.of_round(job).repair is not None
     is_alone = culprits.has_no_peer(job, round_, cause.uid)
     may_be_full_disk = culprits.is_stranded(job, round_, cause.uid)
     if was_try or is_repair or is_alone or may_be_full_disk or followed >= FOLLOWED_MAX or not end.has_recaps:
         return replace(fault, kind=Kind.UNCLEAR)
-    was_common = any(other.host == MOST_NODES for other in _elsewhere(job.hosts, fault))
+    was_common = any(other.host == MOST_NODES for other in _elsewhere(job.failures.hosts, fault))
     return replace(fault, follows_ranks=bool(before), was_common=was_common or followed >= FOLLOWED_COMMON)
 
 
@@ -178,7 +178,7 @@ def _cannot_start(
             return False
         if was_try and culprits.is_stranded(job, round_, uid):
             return False  # a spare could not get its step
-        if _with_same_ranks(job.hosts, faults[uid]) or _is_widespread(job.hosts, round_, faults[uid]):
+        if _with_same_ranks(job.failures.hosts, faults[uid]) or _is_widespread(job.failures.hosts, round_, faults[uid]):
             return False
     return bad_hosts.has_room(job, *(fault.host for fault in faults.values()))
 

@@ -66,7 +66,7 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     """
     cause = round_.causes[0]
     sightings = recurring.note(job, round_)
-    job = replace(job, work=replace(job.work, streak=replace(job.work.streak, sightings=sightings)))
+    job = replace(job, failures=replace(job.failures, streak=replace(job.failures.streak, sightings=sightings)))
     end = verdicts.round_end(job, round_)
     if recurring.of_round(sightings, round_.number) is not None:
         end = replace(end, has_spare=False)
@@ -132,7 +132,7 @@ def _why(job: Job, round_: Round, entry: round_faults.Entry, *, is_excused: bool
     if is_excused:
         return Why.OUTAGE_OR_RESCUE
     recap = culprits.recap_of(job, round_, cause.uid)
-    if recap is not None and recap.blames_slots and not job.work.has_excused_slots:
+    if recap is not None and recap.blames_slots and not job.failures.has_excused_slots:
         return Why.SLOTS
     if sits_out:
         return Why.SITS_OUT
@@ -180,7 +180,7 @@ def _out(job: Job, entry: round_faults.Entry) -> dict[NodeUid, NodeUid]:
                 out |= {node.uid: uid for node in job.nodes.values() if bad_hosts.is_named(fault.host, node)}
     if not out or pause_s(job.spec.timing, 0) <= 0:
         return {}
-    cases = (standing(entry.ledger.of(case.fault.host)) for case in job.hosts.cases)
+    cases = (standing(entry.ledger.of(case.fault.host)) for case in job.failures.hosts.cases)
     worse = {case.fault.host for case in cases if case is not None and severity < case.severity < math.inf}
     unwanted = {node.uid for node in job.nodes.values() if not node.member and node.key in worse}
     return {} if _is_needed(job, out.keys() | unwanted) else out

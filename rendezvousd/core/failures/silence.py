@@ -61,13 +61,18 @@ def lease_expired(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
     if node.inherited:  # its silence has begun before the election
         silent_s = max(silent_s, _DEFAULT_INTERVALS * job.spec.timing.heartbeat_s)
     silent = Silent(name=node.name, since_at=now - silent_s, progress=event.progress)
-    silence = job.silence
+    silence = job.failures.silence
     if not silence.nodes:
         silence = Silence(began_at=silent.since_at, number=silence.number)
     nodes = silence.nodes.set(node.uid, silent)
     names = silence.names.set(node.name, node.uid)
     short_at = now if silence.short_at is None else silence.short_at  # until a pulse shows enough other nodes
-    return replace(job, silence=replace(silence, nodes=nodes, names=names, noticed_at=now, short_at=short_at))
+    return replace(
+        job,
+        failures=replace(
+            job.failures, silence=replace(silence, nodes=nodes, names=names, noticed_at=now, short_at=short_at)
+        ),
+    )
 
 
 def _lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
@@ -105,9 +110,14 @@ def _has_own_lease(job: Job) -> bool:
 
 
 def _without(job: Job, uid: NodeUid) -> Job:
-    if uid not in job.silence.nodes:
+    if uid not in job.failures.silence.nodes:
         return job
-    return replace(job, silence=replace(job.silence, nodes=job.silence.nodes.delete(uid)))
+    return replace(
+        job,
+        failures=replace(
+            job.failures, silence=replace(job.failures.silence, nodes=job.failures.silence.nodes.delete(uid))
+        ),
+    )
 
 
 # ---------------------------------------------------------------------------------------------------- reports
@@ -115,9 +125,9 @@ def _without(job: Job, uid: NodeUid) -> Job:
 
 def before_report(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     """Return the job to which this report is applied. It may end the silence of its node, or replace a silent node."""
-    if not job.silence.nodes or report.uid in job.gone:
+    if not job.failures.silence.nodes or report.uid in job.gone:
         return job
-    if report.uid in job.silence.nodes:
+    if report.uid in job.failures.silence.nodes:
         return _give_up(job, limits, now) if _has_broken(job, report) else _returned(job, report.uid, now)
     if report.uid in job.nodes:
         return job
@@ -136,21 +146,26 @@ def _has_broken(job: Job, report: NodeReport) -> bool:
 
 def _replaces_member(job: Job, name: str, started_at: float | None) -> bool:
     """Return whether a launcher has the name of a silent member, and was started after that one's last message."""
-    uid = NodeUid(job.silence.names.get(name, ""))
-    silent = job.silence.nodes.get(uid)
+    uid = NodeUid(job.failures.silence.names.get(name, ""))
+    silent = job.failures.silence.nodes.get(uid)
     if silent is None or started_at is None:
         return False
     return started_at > silent.since_at or job.nodes[uid].inherited
 
 
 def _expect_others(job: Job, now: float) -> Job:
-    return replace(job, silence=replace(job.silence, reconnects_until_at=now + job.spec.timing.recovery_s))
+    return replace(
+        job,
+        failures=replace(
+            job.failures, silence=replace(job.failures.silence, reconnects_until_at=now + job.spec.timing.recovery_s)
+        ),
+    )
 
 
 def _returned(job: Job, uid: NodeUid, now: float) -> Job:
     """End the silence of one member. The last one ends it with a line."""
     job = _expect_others(_without(job, uid), now)
-    silence = job.silence
+    silence = job.failures.silence
     lasted_s = now - silence.began_at
     if silence.nodes or lasted_s < _DEFAULT_INTERVALS * job.spec.timing.heartbeat_s:
         return job
@@ -158,7 +173,11 @@ def _returned(job: Job, uid: NodeUid, now: float) -> Job:
     text = f"{_named(silence.names)} {verb} silent for {lasted_s:.0f} s; round {job.watermark.round} goes on"
     if silence.number:  # equal alerts are printed once
         text += f" (silence {silence.number + 1})"
-    job = alerts.add(replace(job, silence=replace(silence, number=silence.number + 1)), SILENCE_OVER, text)
+    job = alerts.add(
+        replace(job, failures=replace(job.failures, silence=replace(silence, number=silence.number + 1))),
+        SILENCE_OVER,
+        text,
+    )
     return alerts.end(alerts.end(job, SILENCE), SILENCE_OVER)
 
 
@@ -174,39 +193,41 @@ def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
     Why: The daemon cannot distinguish a dead host from a paused one, and a needless break can cost hours of training.
     Checked in tests/daemon/sim/test_silence.py.
     """
-    if not job.silence.nodes:
+    if not job.failures.silence.nodes:
         return job
     job = _note_short(job, event.unheard, now)
     newcomers = (node for node in job.nodes.values() if not node.member)
     is_replaced = any(_replaces_member(job, node.name, node.started_at) for node in newcomers)
     if is_replaced or now >= _lost_at(job, event):
         return _give_up(job, limits, now)
-    if job.silence.is_announced or now < job.silence.began_at + ALERT_S:
+    if job.failures.silence.is_announced or now < job.failures.silence.began_at + ALERT_S:
         return job
-    job = replace(job, silence=replace(job.silence, is_announced=True))
+    job = replace(job, failures=replace(job.failures, silence=replace(job.failures.silence, is_announced=True)))
     text = f"{describe(job)}, for over {ALERT_S:g} s now; {_plan(job)}"
-    if job.silence.number:
-        text += f" (silence {job.silence.number + 1})"
+    if job.failures.silence.number:
+        text += f" (silence {job.failures.silence.number + 1})"
     return alerts.add(job, SILENCE, text)
 
 
 def rests_until(job: Job, pace: Pace) -> float:
     """Return the instant before which no pulse changes a job whose nodes are all silent, and so send no heartbeat."""
     lost_at = _lost_at(job, PulseTaken(pulse=Pulse(), unheard=frozenset(), pace=pace))
-    return lost_at if job.silence.is_announced else min(lost_at, job.silence.began_at + ALERT_S)
+    return lost_at if job.failures.silence.is_announced else min(lost_at, job.failures.silence.began_at + ALERT_S)
 
 
 def _note_short(job: Job, unheard: frozenset[NodeUid], now: float) -> Job:
-    missing = unheard.union(map(NodeUid, job.silence.nodes))
+    missing = unheard.union(map(NodeUid, job.failures.silence.nodes))
     is_short = shape.usable_without(job, missing) < job.spec.min_nodes
-    if is_short == (job.silence.short_at is not None):
+    if is_short == (job.failures.silence.short_at is not None):
         return job
-    return replace(job, silence=replace(job.silence, short_at=now if is_short else None))
+    return replace(
+        job, failures=replace(job.failures, silence=replace(job.failures.silence, short_at=now if is_short else None))
+    )
 
 
 def _lost_at(job: Job, event: PulseTaken) -> float:
     """Return when the silent members are lost, if nothing changes."""
-    silence = job.silence
+    silence = job.failures.silence
     since_at = min(silent.since_at for silent in silence.nodes.values())
     lease_ends_at = since_at + event.pace.lease_s
     if _has_own_lease(job):
@@ -227,7 +248,7 @@ def _lost_at(job: Job, event: PulseTaken) -> float:
 def _wait_ends_at(job: Job, event: PulseTaken, since_at: float) -> float:
     """Add what only the job knows to the pulse: the last heartbeats of the silent members, and finished nodes."""
     pulse = event.pulse
-    for silent in job.silence.nodes.values():
+    for silent in job.failures.silence.nodes.values():
         if silent.progress is None:
             continue
         outdated_at = silent.since_at + LAST_STEP_HEARTBEATS * event.pace.heartbeat_s
@@ -239,25 +260,25 @@ def _wait_ends_at(job: Job, event: PulseTaken, since_at: float) -> float:
 
 
 def _fallback(job: Job) -> Fallback:
-    others = [node for node in job.nodes.values() if node.member and node.uid not in job.silence.nodes]
+    others = [node for node in job.nodes.values() if node.member and node.uid not in job.failures.silence.nodes]
     if any(node.in_process for node in others):
         return Fallback.IN_PROCESS
     works = (node.work for node in others if node.work is not None)
-    if any(work.has_shards or work.rescue.state is RescueState.ARMED for work in works):
+    if any(work.has_shards or work.rescue_state is RescueState.ARMED for work in works):
         return Fallback.RESCUE
     return Fallback.CHECKPOINT
 
 
 def are_all_members_silent(job: Job) -> bool:
     services = sum(counts.members for part, counts in job.parts.items() if part.is_service)
-    return 0 < job.counts.members + services <= len(job.silence.nodes)
+    return 0 < job.counts.members + services <= len(job.failures.silence.nodes)
 
 
 def is_taken_over(job: Job) -> bool:
     """Return whether all members are silent, and spares or new launchers are about to continue the job."""
     if not are_all_members_silent(job) or job.is_wholly_silent:
         return False
-    return job.silence.short_at is None and not _has_own_lease(job)
+    return job.failures.silence.short_at is None and not _has_own_lease(job)
 
 
 def review_hang(job: Job, checked: Job, limits: Limits, now: float) -> Job:
@@ -265,7 +286,7 @@ def review_hang(job: Job, checked: Job, limits: Limits, now: float) -> Job:
 
     The workers then probably wait for the silent member. Their limit ends the wait for it, if another round can form.
     """
-    silence = job.silence
+    silence = job.failures.silence
     if job.running is None or checked.running is not None:
         return checked
     if now >= silence.reconnects_until_at:
@@ -279,7 +300,7 @@ def review_hang(job: Job, checked: Job, limits: Limits, now: float) -> Job:
 
 def is_over(job: Job) -> bool:
     """Return whether members are silent, although their round has broken or must stop."""
-    return bool(job.silence.nodes) and not _goes_on(job)
+    return bool(job.failures.silence.nodes) and not _goes_on(job)
 
 
 def settle(job: Job, limits: Limits, now: float) -> Job:
@@ -289,8 +310,8 @@ def settle(job: Job, limits: Limits, now: float) -> Job:
 
 def _give_up(job: Job, limits: Limits, now: float) -> Job:
     """Lose all silent members. The wait for them counts towards the waits that follow a loss."""
-    silence = job.silence
-    job = replace(job, silence=Silence(number=silence.number))
+    silence = job.failures.silence
+    job = replace(job, failures=replace(job.failures, silence=Silence(number=silence.number)))
     for uid, silent in sorted(silence.nodes.items()):
         silent_s = now - silent.since_at
         step = None if silent.progress is None else silent.progress.step
@@ -306,7 +327,7 @@ def _give_up(job: Job, limits: Limits, now: float) -> Job:
 
 def describe(job: Job) -> str:
     """Return which members are silent. Empty: none."""
-    nodes = job.silence.nodes
+    nodes = job.failures.silence.nodes
     if not nodes:
         return ""
     return f"{_named(silent.name for silent in nodes.values())} {'is' if len(nodes) == 1 else 'are'} silent"
@@ -316,7 +337,7 @@ def _plan(job: Job) -> str:
     timing = job.spec.timing
     if _has_own_lease(job):
         return f"the round waits for the end of the lease, {timing.lease_s:g} s"
-    if job.silence.short_at is not None:
+    if job.failures.silence.short_at is not None:
         return f"no other round can form, so this one waits for up to {timing.join_s:g} s (join timeout)"
     return f"the round breaks after at most {WAIT_MAX_S:g} s without a reported step"
 

@@ -13,10 +13,10 @@ from rendezvousd.core.membership.seating import Suspect, Suspects, without_degra
 
 def suspects(job: Job) -> Suspects:
     """Return by node uid what speaks against a seat: the standing of its host, or that a spare is to try its place."""
-    retry = job.vitals.retry
-    if retry is None and not job.work.replaced and not job.hosts.faults and not job.hosts.cases:
+    retry = job.diagnosis.retry
+    if retry is None and not job.failures.replaced and not job.failures.hosts.faults and not job.failures.hosts.cases:
         return {}
-    records = job.hosts.by_host()
+    records = job.failures.hosts.by_host()
     return {
         node.uid: Suspect(_severity(job, node), repeats=len(records.get(node.key, [])[1:]))
         for node in job.nodes.values()
@@ -24,11 +24,17 @@ def suspects(job: Job) -> Suspects:
 
 
 def _severity(job: Job, node: Node) -> float:
-    retry = job.vitals.retry
-    if node.uid == job.work.replaced or (retry is not None and retry.replaces(node.key)):
+    retry = job.diagnosis.retry
+    if node.uid == job.failures.replaced or (retry is not None and retry.replaces(node.key)):
         return math.inf
     case = job.case_of(node)
-    return 0.0 if case is None or (node.member and node.is_stranded) else case.severity
+    return 0.0 if case is None or (node.member and _is_stranded(node)) else case.severity
+
+
+def _is_stranded(node: Node) -> bool:
+    """Return whether the node has a saved step that it cannot hand over to a spare."""
+    recap = None if node.work is None else node.work.for_failures.recap
+    return recap is not None and recap.is_stranded
 
 
 def has_spare_for(job: Job, node: Node) -> bool:
@@ -57,6 +63,6 @@ def give_up_dumping(job: Job, now: float) -> Job:
     if node is None or node.overdue or node.offer_state is not OfferState.BUSY or node.work is None:
         return job
     may_have_step = node.work.rescues or job.counts.armed or job.counts.rescuers
-    if not node.work.vitals.only_dumps or may_have_step or not has_spare_for(job, node):
+    if not node.work.for_diagnosis.vitals.only_dumps or may_have_step or not has_spare_for(job, node):
         return job
     return give_up(job, node, now)

@@ -23,7 +23,7 @@ def note(job: Job, uid: NodeUid, now: float) -> Job:
     node = job.nodes.get(uid)
     if node is None or node.health is None or job.ending is not None:
         return job
-    timers = job.work.unfit_due_at
+    timers = job.failures.unfit_due_at
     if node.health.findings:
         is_timed = uid in timers or len(timers) >= UNFIT_TIMED
         return job if is_timed else _with_timer(job, uid, now + _unfit_s(job))
@@ -36,7 +36,7 @@ def note(job: Job, uid: NodeUid, now: float) -> Job:
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
-    return min((at for at in job.work.unfit_due_at.values() if at != JUDGED), default=None)
+    return min((at for at in job.failures.unfit_due_at.values() if at != JUDGED), default=None)
 
 
 def _entries(job: Job, node: Node) -> list[Fault]:
@@ -49,16 +49,18 @@ def _unfit_s(job: Job) -> float:
 
 
 def _with_timer(job: Job, uid: NodeUid, at: float | None) -> Job:
-    timers = job.work.unfit_due_at
-    return replace(job, work=replace(job.work, unfit_due_at=timers.delete(uid) if at is None else timers.set(uid, at)))
+    timers = job.failures.unfit_due_at
+    return replace(
+        job, failures=replace(job.failures, unfit_due_at=timers.delete(uid) if at is None else timers.set(uid, at))
+    )
 
 
 def settle(job: Job, now: float) -> Job:
     """Return the job in which each node that has been unfit for long enough is evaluated."""
-    if not job.work.unfit_due_at:
+    if not job.failures.unfit_due_at:
         return job
     job = _time_again(job, now)
-    for uid, at in sorted(job.work.unfit_due_at.items()):
+    for uid, at in sorted(job.failures.unfit_due_at.items()):
         if now >= at or uid not in job.nodes:
             job = _judge_unfit(job, NodeUid(uid), now)
     return _time_again(job, now)
@@ -67,10 +69,10 @@ def settle(job: Job, now: float) -> Job:
 def _time_again(job: Job, now: float) -> Job:
     """Give all unfit nodes a new minute if the answer may have changed. After a fault of all, they pass one by one."""
     basis = (_are_most_unfit(job), bool(job.distrusted), bad_hosts.has_room(job, MOST_NODES))
-    if basis == job.work.unfit_basis:
+    if basis == job.failures.unfit_basis:
         return job
-    timers = Map(dict.fromkeys(job.work.unfit_due_at, now + _unfit_s(job)))
-    return replace(job, work=replace(job.work, unfit_due_at=timers, unfit_basis=basis))
+    timers = Map(dict.fromkeys(job.failures.unfit_due_at, now + _unfit_s(job)))
+    return replace(job, failures=replace(job.failures, unfit_due_at=timers, unfit_basis=basis))
 
 
 def _are_most_unfit(job: Job) -> bool:

@@ -38,20 +38,20 @@ class Trying(Struct, frozen=True, kw_only=True):
 
 def adopt(job: Job, memo: Memo | None, now: float) -> Job:
     """Return the job with what a node has kept for an earlier daemon, if that is newer."""
-    if memo is None or not job.work.streak.round < memo.streak.round <= job.watermark.round:
+    if memo is None or not job.failures.streak.round < memo.streak.round <= job.watermark.round:
         return job
-    job = replace(job, work=replace(job.work, streak=memo.streak, streak_at=None))
+    job = replace(job, failures=replace(job.failures, streak=memo.streak, streak_at=None))
     return bad_hosts.adopt(job, memo.ledger, memo.streak.round, now)
 
 
 def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
     """Return what follows from a broken round for outages and rescues. None: the job gets no verdict."""
-    before = job.work.streak
+    before = job.failures.streak
     if before.round == round_.number:  # an earlier daemon has decided
         return Trying(streak=before)
     if before.round > round_.number or not end.has_recaps:
         return None
-    passed_s = end.ran_s if job.work.streak_at is None else now - job.work.streak_at
+    passed_s = end.ran_s if job.failures.streak_at is None else now - job.failures.streak_at
     streak = _with_progress(replace(before, round=round_.number, age_s=before.age_s + passed_s), end)
     streak = replace(streak, typo=typos.count(before, round_.causes[0], end))
 
@@ -87,14 +87,14 @@ def without_outage(trying: Trying) -> Trying:
 
 def end_pause(job: Job, now: float) -> Job:
     """Return the job without the pause before its next try, if that is over."""
-    if job.work.retry_at is None or (now < job.work.retry_at and job.gathering):
+    if job.retry_at is None or (now < job.retry_at and job.gathering):
         return job
-    return replace(job, work=replace(job.work, retry_at=None))
+    return replace(job, retry_at=None)
 
 
 def is_probing(job: Job) -> bool:
     """Return whether the running round is a probe."""
-    streak = job.work.streak
+    streak = job.failures.streak
     return job.running is not None and job.running.number == streak.round + 1 and streak.trial.resume is Resume.PROBE
 
 
@@ -103,7 +103,7 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
 
     `step`: of the running round, if it has reported one.
     """
-    streak = job.work.streak
+    streak = job.failures.streak
     outage = streak.outage
     if outage is None or not outage.tries or job.ending is not None:
         return ""
@@ -111,16 +111,16 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
         return ""
     if job.running is not None and now - job.running.sealed_at >= LONG_ROUND_S:
         return ""
-    since_s = 0.0 if job.work.streak_at is None else now - job.work.streak_at
+    since_s = 0.0 if job.failures.streak_at is None else now - job.failures.streak_at
     lasted_s = streak.age_s + since_s - outage.began_s
-    if lasted_s > outage.timeout_s and job.work.retry_at is None:
+    if lasted_s > outage.timeout_s and job.retry_at is None:
         return ""
     tries = "1 try has" if outage.tries == 1 else f"{outage.tries} tries have"
     return f"{tries} failed in {age_text(lasted_s)}, of {age_text(outage.timeout_s)} (--outage-timeout)"
 
 
 def for_nodes(job: Job) -> Verdict:
-    streak = job.work.streak
+    streak = job.failures.streak
     trial = streak.trial
     return Verdict(
         round=streak.round,
@@ -132,7 +132,7 @@ def for_nodes(job: Job) -> Verdict:
         why=trial.why,
         drops_record=trial.asides > 1,
         has_aside=trial.aside is not None,
-        memo=to_memo(streak, job.hosts),
+        memo=to_memo(streak, job.failures.hosts),
     )
 
 
@@ -141,7 +141,7 @@ def round_end(job: Job, round_: Round) -> RoundEnd:
     recaps = [recap for seat in round_.seats if (recap := recap_of(job, round_, seat.uid)) is not None]
     assert round_.broken_at is not None
     cause = round_.causes[0]
-    streak = job.work.streak
+    streak = job.failures.streak
     positions = (Position(recap.training, recap.step) for recap in recaps if recap.step is not None)
     reached = max(positions, key=lambda position: position.step, default=None)
     is_failure = cause.kind.is_failure and not hopeless(cause) and not has_own_rule(job, round_)
@@ -200,10 +200,10 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
 
 def forget(job: Job) -> Job:
     """Drop the streak, the ledger and the pause of an outage, because an older job replaces this one."""
-    return replace(job, hosts=Ledger(), work=replace(job.work, streak=Streak(), retry_at=None))
+    return replace(job, retry_at=None, failures=replace(job.failures, hosts=Ledger(), streak=Streak()))
 
 
 def note_late_round(job: Job, number: int) -> Job:
     """Remember that a node starts its workers without a zygote since round `number`, so that all nodes do the same."""
-    is_new = job.work.late_round < number <= job.watermark.round
-    return replace(job, work=replace(job.work, late_round=number)) if is_new else job
+    is_new = job.failures.late_round < number <= job.watermark.round
+    return replace(job, failures=replace(job.failures, late_round=number)) if is_new else job

@@ -23,7 +23,7 @@ def continuation(job: Job, now: float) -> str:
     """Return a warning if only new launchers train in the next round, because their user may expect a new job."""
     if job.round is None or any(seat.uid in job.nodes for seat in job.round.seats):
         return ""
-    age = age_text(job.age_s + now - job.began_at)
+    age = age_text(job.status.age_s + now - job.began_at)
     return (
         f"this run continues job {job.run_id!r}, which began {age} ago; "
         f"it keeps its store, and has used {job.watermark.restarts_used} of {job.spec.max_restarts} restarts; "

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.core.identity import restored
+from rendezvousd.core.identity.state import JobIdentity
 from rendezvousd.core.identity.users import is_stranger, with_user
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import worker_lease
@@ -33,9 +34,8 @@ def found(run_id: str, report: NodeReport, *, uid: JobUid, seed: str, now: float
         began_at=now,
         timed=not watermark.round,
         watermark=watermark,
-        submission=report.submission,
-        exclusive=report.submission if report.exclusive else "",
         provisional_until_at=0.0 if remembers or watermark.round else report.job_spec.timing.recovery_max_s,
+        identity=JobIdentity(submission=report.submission, exclusive=report.submission if report.exclusive else ""),
     )
     job = worker_lease.note_lease(with_user(job, report), report.lease_s)
     if not remembers:
@@ -51,7 +51,7 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     """
     job = found(old.run_id, report, uid=uid, seed=seed, now=now)
     is_own = not is_stranger(old, report)
-    job = replace(job, trainings=trainings.inherited(old, report) if is_own else ())
+    job = replace(job, rescue=replace(job.rescue, trainings=trainings.inherited(old, report) if is_own else ()))
     if restored.is_outdated(old, report):
         return job  # it has replaced `old` before, and its round may run
     job = decisions.inherit(job, old) if is_own else job

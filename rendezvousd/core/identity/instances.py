@@ -50,7 +50,7 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
         return Instance.NEW if is_over else Instance.FOREIGN
     if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:
         return Instance.THIS
-    return _for_newcomer(lost.for_newcomer(job), report, now)
+    return _for_newcomer(as_newcomer_sees(job), report, now)
 
 
 def _for_newcomer(job: Job, report: NodeReport, now: float) -> Instance:
@@ -87,7 +87,7 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
         return True
     if runs_another(job, report):
         return False
-    same = bool(report.submission) and report.submission == job.submission
+    same = bool(report.submission) and report.submission == job.identity.submission
     return same or job.recovering is not None or lost.may_return(job, now)
 
 
@@ -118,9 +118,9 @@ def other_command(job: Job, report: NodeReport) -> bool:
     Checked in tests/daemon/unit/core/identity/test_command.py.
     """
     command = report.command
-    if command is None or not command.own_run_id or job.command is None or _other_submission(job, report):
+    if command is None or not command.own_run_id or job.identity.command is None or _other_submission(job, report):
         return False
-    known = chain((job.command,), (node.command for node in job.nodes.values()))
+    known = chain((job.identity.command,), (node.command for node in job.nodes.values()))
     return not any(it is not None and is_same(command, it) for it in known)
 
 
@@ -130,19 +130,19 @@ def kept_apart(job: Job, report: NodeReport) -> bool:
     A token that comes from a scheduler's job id does not keep a node apart if the user named the job. A second
     scheduler job is a usual way to add or replace nodes.
     """
-    return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive
+    return report.exclusive and bool(job.identity.exclusive) and report.submission != job.identity.exclusive
 
 
 def _other_submission(job: Job, report: NodeReport) -> bool:
     """Return whether both have a token and the tokens differ."""
-    return bool(report.submission) and bool(job.submission) and report.submission != job.submission
+    return bool(report.submission) and bool(job.identity.submission) and report.submission != job.identity.submission
 
 
 def in_the_way(job: Job, now: float) -> bool:
     """Return whether a new submission must wait until this job is over."""
     if job.ending is not None:  # its workers stop, and its nodes read the outcome first
         return job.counts.busy > 0 or (bool(job.nodes) and now < job.ending.at + worker_lease.longest_lease_s(job))
-    job = lost.for_newcomer(job)
+    job = as_newcomer_sees(job)
     return bool(job.nodes) or job.recovering is not None or lost.expected(job, now)
 
 
@@ -151,11 +151,11 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
     if job.ending is not None:
         rest = "its last workers are stopping" if job.counts.busy else "its nodes are reading the outcome"
         return f"job {job.run_id!r} has ended, and {rest}; then a new one starts"
-    job = lost.for_newcomer(job)
+    job = as_newcomer_sees(job)
     if kept_apart(job, report):
-        who = f"belongs to submission {job.exclusive}, and this node to {report.submission}"
+        who = f"belongs to submission {job.identity.exclusive}, and this node to {report.submission}"
     elif _other_submission(job, report) and not job.nodes:
-        who = f"belongs to submission {job.submission}, and this node to {report.submission}"
+        who = f"belongs to submission {job.identity.submission}, and this node to {report.submission}"
     elif other_command(job, report):
         who = "ran another command"
     elif runs_another(job, report):
@@ -177,7 +177,7 @@ def about_wait(job: Job) -> About:
     """Return what `why_it_waits` is about."""
     if job.ending is not None:
         return About.OTHER
-    job = lost.for_newcomer(job)
+    job = as_newcomer_sees(job)
     return About.OTHER if job.lost_at is not None and not job.nodes else About.BEHIND_JOB
 
 
@@ -185,6 +185,15 @@ def note(job: Job, report: NodeReport, *, is_new: bool) -> Job:
     """Remember the user, the command and the exclusive token of an admitted node. `instance` compares later nodes with
     them. `is_new`: this report has admitted the node."""
     job = with_user(job, report)
-    if is_new and report.exclusive and not job.exclusive:
-        job = replace(job, exclusive=report.submission)
-    return replace(job, command=report.command) if job.command is None and report.command is not None else job
+    if is_new and report.exclusive and not job.identity.exclusive:
+        job = replace(job, identity=replace(job.identity, exclusive=report.submission))
+    return (
+        replace(job, identity=replace(job.identity, command=report.command))
+        if job.identity.command is None and report.command is not None
+        else job
+    )
+
+
+def as_newcomer_sees(job: Job) -> Job:
+    """Return the job as a new launcher must see it: if all its nodes are silent, they count as lost."""
+    return replace(job, nodes=Map(), lost_at=job.failures.silence.noticed_at) if job.is_wholly_silent else job

@@ -113,7 +113,7 @@ def _refuse_newcomers(job: Job, limits: Limits) -> Job:
     odd = {call for call in job.census.new if call.role in roles and call not in agreed} if roles else set()
     if not odd:
         return job
-    present = [node for node in job.nodes.values() if node.uid not in job.silence.nodes]
+    present = [node for node in job.nodes.values() if node.uid not in job.failures.silence.nodes]
     for node in present:
         if (call := node.counted.new) is not None and call in odd and not holds_seat(job, node):
             members = [it for it in present if it.counted.agreed and it.spec.role == call.role]
@@ -154,7 +154,7 @@ def why_not_its_own(job: Job, ending: Ending, node: Node) -> str:
     if not was_run(node.command, ending.ran):
         return NOT_RUN
     own = node.program
-    if own is None or not ending.programs or (node.submission and node.submission == job.submission):
+    if own is None or not ending.programs or (node.submission and node.submission == job.identity.submission):
         return ""
     if (own.name, own.first_content, own.folder) in ending.programs:
         return ""

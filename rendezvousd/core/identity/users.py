@@ -36,7 +36,7 @@ TRUSTED = Caller(is_admin=True)  # each caller, if a token or --insecure decides
 def is_stranger(job: Job, report: NodeReport) -> bool:
     """Return whether the node's user may not join this job. A job without users is of a daemon that did not know
     them."""
-    if report.user is None or report.is_admin or not job.users or report.user in job.users:
+    if report.user is None or report.is_admin or not job.identity.users or report.user in job.identity.users:
         return False
     return not is_member(job, report)
 
@@ -49,7 +49,11 @@ def is_member(job: Job, report: NodeReport) -> bool:
 
 def with_user(job: Job, report: NodeReport) -> Job:
     """Return the job with the user of this node, which it has admitted."""
-    return job if report.user is None or report.user in job.users else replace(job, users=(*job.users, report.user))
+    return (
+        job
+        if report.user is None or report.user in job.identity.users
+        else replace(job, identity=replace(job.identity, users=(*job.identity.users, report.user)))
+    )
 
 
 def taken(run_id: str) -> str:

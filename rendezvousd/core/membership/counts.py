@@ -213,7 +213,7 @@ def _counted_in_part(node: Node) -> tuple[str, ...]:
             fields.append("training")
         fields += ("linked",) if node.work is not None and node.work.has_link else ()
     elif state is OfferState.BUSY:
-        in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
+        in_rescue = _IN_RESCUE.get(node.work.rescue_state, ()) if node.work is not None else ()
         fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)
     elif usable:
         fields += ("unready", "getting_ready") if node.gets_ready else ("unready",)

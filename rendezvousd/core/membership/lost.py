@@ -7,7 +7,6 @@ name of a lost member. Other nodes wait for `recovery`, and then continue the jo
 
 from __future__ import annotations
 
-from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.job import Job
@@ -22,11 +21,6 @@ def note_lost(job: Job, now: float) -> Job:
     if not any(end is MembershipEnd.LOST for end in job.round.given_up.values()):
         return job
     return replace(job, lost_at=now)
-
-
-def for_newcomer(job: Job) -> Job:
-    """Return the job as a new launcher must see it: if all its nodes are silent, they count as lost."""
-    return replace(job, nodes=Map(), lost_at=job.silence.noticed_at) if job.is_wholly_silent else job
 
 
 def may_return(job: Job, now: float) -> bool:

@@ -21,6 +21,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.program import Program
 from rendezvousd.common.services import Need
 from rendezvousd.common.vitals import Description
+from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.census import NO_ENTRY, Call, Entry
 from rendezvousd.core.membership.command import Command
 from rendezvousd.core.membership.host import Host, SitOut
@@ -185,45 +186,45 @@ class Departure(Struct, frozen=True, kw_only=True):
 class Node(Struct, frozen=True, kw_only=True, gc=False):
     """One admitted launcher process."""
 
-    uid: NodeUid
-    name: str
-    arrival: int  # number of nodes that this job admitted before it
-    spec: NodeSpec
-    worker_group: WorkerGroupStatus | None = None
-    offer: Offer | None = None
-    leaving: Departure | None = None
-    drain: Departure | None = None  # how it leaves after an agreed stop
-    promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
-    outcome_seen: bool = False
-    # For warnings. Each node reports these again to a new leader, so they are not stored.
-    submission: str = ""
-    entry: str = ""
-    command: Command | None = None
-    host: str = ""
-    machine: str = ""
-    release: str = ""  # as in NodeReport; not stored
-    rescue_wire: int = 0  # the same
-    in_process: bool = False  # the same
-    started_at: float | None = None  # the same
-    hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
-    inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
-    reached: Map[str, bool] | None = None  # as in NodeReport; not stored
-    work: Work | None = None  # the same
-    description: Description = frozenset()  # the same
-    paths: bytes = b""  # the same
-    health: Health | None = None  # only its domain is stored: a node without a new report has no offer either
-    cooling_until_at: float | None = None  # the end of its pause
-    sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
-    unreachables: int = 0  # rounds in a row in which it could not reach the bootstrap store
+    uid: InRecord[NodeUid]
+    name: InRecord[str]
+    arrival: InRecord[int]  # number of nodes that this job admitted before it
+    spec: InRecord[NodeSpec]
+    worker_group: InRecord[WorkerGroupStatus | None] = None  # the record has only live workers of old rounds
+    offer: OnNodes[Offer | None] = None
+    leaving: InRecord[Departure | None] = None
+    drain: InRecord[Departure | None] = None  # how it leaves after an agreed stop
+    promise: OnNodes[StopPromise] = NO_PROMISE  # about the round of `worker_group`
+    outcome_seen: OnNodes[bool] = False
+    # as in NodeReport:
+    submission: OnNodes[str] = ""
+    entry: OnNodes[str] = ""
+    command: OnNodes[Command | None] = None
+    host: OnNodes[str] = ""
+    machine: InRecord[str] = ""
+    release: OnNodes[str] = ""
+    rescue_wire: OnNodes[int] = 0
+    in_process: OnNodes[bool] = False
+    started_at: Transient[float | None] = None  # when its launcher was started; None: unknown
+    hosts_daemon: OnNodes[bool] = False
+    reached: OnNodes[Map[str, bool] | None] = None
+    work: OnNodes[Work | None] = None
+    description: OnNodes[Description] = frozenset()
+    paths: OnNodes[bytes] = b""
+    health: InRecord[Health | None] = None  # the record has only its domain
+    inherited: Transient[bool] = False  # it is known only from an earlier leader's record, and may be dead
+    cooling_until_at: InRecord[float | None] = None  # the end of its pause
+    sits_out: InRecord[SitOut] = SitOut.UNREACHABLE  # the reason for the pause
+    unreachables: InRecord[int] = 0  # rounds in a row in which it could not reach the bootstrap store
     # derived by counts.update_node:
-    offer_state: OfferState = OfferState.UNREADY
-    member: bool = False  # it has a seat of the last round
-    unfit: str = ""  # the health checks that keep it from a seat
-    is_outside: bool = False  # it is ready, but its script differs from that of the job
-    counted: Entry = NO_ENTRY  # in the job's census
-    state_at: float = 0.0  # when it got this offer state
-    due_at: float | None = None  # when it must have changed its offer state
-    overdue: bool = False  # it did not change in time; no other node waits for it
+    offer_state: Derived[OfferState] = OfferState.UNREADY
+    member: Derived[bool] = False  # it has a seat of the last round
+    unfit: Derived[str] = ""  # the health checks that keep it from a seat
+    is_outside: Derived[bool] = False  # it is ready, but its script differs from that of the job
+    counted: Derived[Entry] = NO_ENTRY  # in the job's census
+    state_at: Transient[float] = 0.0  # when it got this offer state
+    due_at: Derived[float | None] = None  # when it must have changed its offer state
+    overdue: InRecord[bool] = False  # it did not change in time; no other node waits for it
 
     @property
     def alive(self) -> int:
@@ -252,11 +253,6 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     def key(self) -> Host:
         """The key of its record in the ledger."""
         return Host(self.name, self.machine)
-
-    @property
-    def is_stranded(self) -> bool:
-        """Whether it has a saved step that it cannot hand over."""
-        return self.work is not None and self.work.recap is not None and self.work.recap.is_stranded
 
     @property
     def late_seat(self) -> LateSeat | None:

@@ -27,7 +27,7 @@ def ready(job: Job) -> int:
 
 def largest(job: Job) -> int:
     """Return how many nodes a round has when all are there."""
-    return shape.fit(job, job.spec.wanted_nodes) if job.work.node_counts else job.spec.wanted_nodes
+    return shape.fit(job, job.spec.wanted_nodes) if job.node_counts else job.spec.wanted_nodes
 
 
 def has_last_call(job: Job, awaited_until_at: float | None) -> bool:
@@ -53,7 +53,7 @@ def blocked(job: Job) -> bool:
         or job.enough_at is None
         or job.cause_open
         or job.hold_until_at is not None
-        or job.work.retry_at is not None
+        or job.retry_at is not None
         or bool(job.unreachable_waits)
         or job.counts.busy > 0
         or _awaits_member(job)
@@ -163,17 +163,17 @@ def started_until_at(job: Job) -> float | None:
     Why: A trainer keeps the global batch of its first round.
     Checked in tests/daemon/unit/core/rescue/test_awaited.py.
     """
-    if job.round is not None or not job.work.started_nodes:
+    if job.round is not None or not job.started_nodes:
         return None
     if job.enough_at is None or not _OF_LAST_CALL.isdisjoint(job.spec.given):
         return None
     limit_at = job.enough_at + STARTED_S
     services = sum(counts.usable for part, counts in job.parts.items() if part.is_service)
-    if job.arrivals - services < job.work.started_nodes:
+    if job.arrivals - services < job.started_nodes:
         return limit_at
     return min(limit_at, job.last_arrival_at + job.spec.timing.last_call_max_s) if job.counts.unready else None
 
 
 def note_started(job: Job, count: int) -> Job:
     """Remember the greatest number of launchers that a node says its scheduler has started."""
-    return replace(job, work=replace(job.work, started_nodes=count)) if count > job.work.started_nodes else job
+    return replace(job, started_nodes=count) if count > job.started_nodes else job

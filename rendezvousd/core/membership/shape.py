@@ -77,7 +77,7 @@ def is_short(job: Job) -> bool:
 
 def fit(job: Job, nodes: int) -> int:
     """Return the largest number of nodes up to `nodes` that a round of this job may have. 0: there is none."""
-    if not (counts := job.work.node_counts):
+    if not (counts := job.node_counts):
         return nodes - nodes % job.spec.unit
     return counts[at - 1] if (at := bisect_right(counts, nodes)) else 0
 
@@ -86,7 +86,7 @@ def usable(job: Job) -> int:
     """Return how many nodes can get a seat in the next round, when all are ready. Rests of segments do not count."""
     nodes = job.domains.usable if job.spec.segment_size else job.counts.usable
     nodes = _in_places(job, nodes, lambda part: _usable_of(job, part))
-    return fit(job, nodes) if job.work.node_counts else nodes
+    return fit(job, nodes) if job.node_counts else nodes
 
 
 def usable_without(job: Job, out: Collection[NodeUid]) -> int:
@@ -156,7 +156,7 @@ def _part(node: Node | None) -> tuple[str, bool] | None:
 def explain(job: Job) -> str:
     """Return what the shape demands, for people. Empty: nothing."""
     spec = job.spec
-    if counts := [str(it) for it in job.work.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
+    if counts := [str(it) for it in job.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
         sizes = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
         return f"the trainer can keep its global batch only with {sizes} {'node' if counts == ['1'] else 'nodes'}"
     demands = [f"a multiple of {spec.node_multiple} nodes"] if spec.node_multiple > 1 else []
@@ -177,7 +177,7 @@ def lack(job: Job) -> About | None:
     """Return what `missing` is about. None: neither a segment nor a part."""
     if job.lineup.awaits_options:
         return About.LACKS_PART
-    if not job.lineup.places and not job.work.node_counts and job.counts.usable > usable(job):
+    if not job.lineup.places and not job.node_counts and job.counts.usable > usable(job):
         return About.NO_SEGMENT
     return About.LACKS_PART if _missing_parts(job) else None
 
@@ -193,6 +193,6 @@ def _missing_parts(job: Job) -> list[str]:
 def _left_over(job: Job) -> str:
     """Return how many nodes do not count, as the end of a longer line. Empty: all do."""
     rest = job.counts.usable - usable(job)
-    if rest and job.work.node_counts:
+    if rest and job.node_counts:
         return f"; further nodes do not count, because {explain(job) or 'the trainer must keep its global batch'}"
     return f"; {rest} more fill no segment of {job.spec.segment_size} nodes from one domain" if rest else ""

@@ -8,6 +8,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import Outcome, RoundUid
+from rendezvousd.core.durability import InRecord, Transient
 from rendezvousd.core.membership.cause import Cause
 from rendezvousd.core.membership.command import Command
 from rendezvousd.core.membership.node import NodeReport, NodeUid
@@ -44,17 +45,17 @@ class MembershipEnd(enum.Enum):
 class Ending(Struct, frozen=True, kw_only=True):
     """How a job ended."""
 
-    outcome: Outcome
-    at: float
-    exit_code: int
-    cause: Cause | None = None
-    may_exit: bool = False
-    timed: bool = True  # False: it ended under an earlier daemon, some time before `at`
-    unix_s: float = 0.0  # for people; the engine sets it. 0: unknown
-    silent_s: float = 0.0  # its nodes had been silent for this long at `at`. Not stored
-    ran: tuple[Command, ...] = ()  # the commands that have succeeded; empty: unknown. Not stored
-    # The name, the content and the folder of each of their scripts; empty: unknown. Not stored
-    programs: frozenset[tuple[str, str, str]] = frozenset()
+    outcome: InRecord[Outcome]
+    at: Transient[float]
+    exit_code: InRecord[int]
+    cause: InRecord[Cause | None] = None
+    may_exit: InRecord[bool] = False
+    timed: Transient[bool] = True  # False: it ended under an earlier daemon, some time before `at`
+    unix_s: InRecord[float] = 0.0  # for people; the engine sets it. 0: unknown
+    silent_s: Transient[float] = 0.0  # its nodes had been silent for this long at `at`
+    ran: Transient[tuple[Command, ...]] = ()  # the commands that have succeeded; empty: unknown
+    # The name, the content and the folder of each of their scripts; empty: unknown
+    programs: Transient[frozenset[tuple[str, str, str]]] = frozenset()
 
 
 class NodeCounts(Struct, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ _FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, STALL, GRADIENT
 
 
 class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields of JobWork and JobVitals with the same names."""
+    """The fields of a job that are marked `InHistory`, in the form in which they are stored."""
 
     went_back: str = ""
     went_back_round: int = 0
@@ -32,15 +32,15 @@ class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def findings_of(job: Job) -> Findings:
     """Return what the next leader needs to show this job alike."""
-    streak = job.work.streak
+    streak = job.failures.streak
     return Findings(
-        went_back=job.work.went_back,
-        went_back_round=job.work.went_back_round,
-        went_back_steps=job.work.went_back_steps,
-        rescue_from=job.work.rescue_from,
-        alerts=job.vitals.alerts,
-        over=tuple(sorted(job.vitals.over)),
-        odd=tuple(islice(job.vitals.odd.items(), ODD_MAX)),
+        went_back=job.status.went_back,
+        went_back_round=job.status.went_back_round,
+        went_back_steps=job.status.went_back_steps,
+        rescue_from=job.rescue.rescue_from,
+        alerts=job.diagnosis.alerts,
+        over=tuple(sorted(job.diagnosis.over)),
+        odd=tuple(islice(job.diagnosis.odd.items(), ODD_MAX)),
         streak=None
         if job.ending is None
         else Streak(round=streak.round, sightings=streak.sightings, tries=streak.tries),
@@ -49,14 +49,19 @@ def findings_of(job: Job) -> Findings:
 
 def with_findings(job: Job, findings: Findings) -> Job:
     """Return a stored job with the findings of the last leader. If nodes report one again, it makes no second event."""
-    work = replace(
-        job.work,
+    status = replace(
+        job.status,
         went_back=findings.went_back,
         went_back_round=findings.went_back_round,
         went_back_steps=findings.went_back_steps,
-        rescue_from=findings.rescue_from,
-        streak=job.work.streak if findings.streak is None or job.ending is None else findings.streak,
     )
+    streak = job.failures.streak if findings.streak is None or job.ending is None else findings.streak
     over = _FOLLOWED.intersection(alert.kind for alert in findings.alerts).union(findings.over)
-    vitals = replace(job.vitals, alerts=findings.alerts, over=over, odd=Map(findings.odd))
-    return replace(job, work=work, vitals=vitals)
+    vitals = replace(job.diagnosis, alerts=findings.alerts, over=over, odd=Map(findings.odd))
+    return replace(
+        job,
+        status=status,
+        diagnosis=vitals,
+        failures=replace(job.failures, streak=streak),
+        rescue=replace(job.rescue, rescue_from=findings.rescue_from),
+    )

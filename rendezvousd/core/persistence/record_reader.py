@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from rendezvousd.common.model import NO_ROUND, Health
 from rendezvousd.core.failures.ledger import HOST_FAULTS_MAX, Fault, Kind, Ledger
 from rendezvousd.core.failures.standing import pauses_in_row
+from rendezvousd.core.failures.state import JobFailures
+from rendezvousd.core.identity.state import JobIdentity
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import LONG_AGO_S, Cause
 from rendezvousd.core.membership.command import Command
@@ -42,7 +44,9 @@ from rendezvousd.core.persistence.records import (
     check_version,
     whole_parts,
 )
+from rendezvousd.core.rescue.state import JobRescue
 from rendezvousd.core.round import Round, StopPlan
+from rendezvousd.core.scaling.state import JobScaling
 
 # Stored failures are dated this long (1 ms) after the takeover, until their nodes report their true age again.
 LATER_S = 2**-10
@@ -103,20 +107,13 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         lineup=head.lineup,
         began_at=now,
         timed=False,
-        submission=head.submission,
-        exclusive=head.exclusive,
         commands=tuple(Command(**msgspec.structs.asdict(it)) for it in head.commands),
-        trainings=head.trainings,
-        lineage=head.lineage,
-        users=head.users,
         arrivals=head.arrivals,
         gone=Map((it.uid, it.departure) for it in parts.gone),
         departures=head.departures,
         round=None if head.round is None else _read_round(head.round, parts, now),
         last_cause=_read_cause_or_none(causes.last, now),
         watermark=head.watermark,
-        backoff=replace(head.backoff, admitted_at=None if head.backoff.admitted_at is None else now),
-        hosts=_read_suspects(parts, head.spec.timing.cooldown_max_s, now),
         lease_s=head.lease_s,
         unreachable_waits=Map(
             [_read_unreachable_wait(stored, answered_until_at) for stored in parts.unreachable_waits]
@@ -138,9 +135,16 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         if recovering is None
         else Recovery(uid=recovering.uid, number=recovering.number, size=recovering.size, began_at=now, last_at=now),
         lost_at=now if head.lost else None,
-        apart_at=now if head.apart else None,
         hold_until_at=now + head.spec.timing.recovery_s if head.lost and parts.nodes else None,
         last_arrival_at=now,
+        identity=JobIdentity(submission=head.submission, exclusive=head.exclusive, users=head.users),
+        rescue=JobRescue(trainings=head.trainings, lineage=head.lineage),
+        scaling=JobScaling(
+            backoff=replace(head.backoff, admitted_at=None if head.backoff.admitted_at is None else now)
+        ),
+        failures=JobFailures(
+            hosts=_read_suspects(parts, head.spec.timing.cooldown_max_s, now), apart_at=now if head.apart else None
+        ),
     )
     nodes = [_read_node(job, stored, now) for stored in parts.nodes]
     return recompute(replace(job, nodes=Map([(node.uid, node) for node in nodes])), now, job.spec.timing.recovery_s)
@@ -148,7 +152,9 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
 
 def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
     worker_group, unreachable = stored.worker_group, stored.sits_out is SitOut.UNREACHABLE
-    times = stored.unreachables if unreachable else pauses_in_row(job.hosts.of(Host(stored.name, stored.machine)))
+    times = (
+        stored.unreachables if unreachable else pauses_in_row(job.failures.hosts.of(Host(stored.name, stored.machine)))
+    )
     cooldown_s = pause_s(job.spec.timing, times - 1)
     node = Node(
         uid=stored.uid,

@@ -121,8 +121,8 @@ def _sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequ
             sources["round_causes"] = round_.causes
     if job.unreachable_waits:
         sources["unreachable_waits"] = (job.unreachable_waits,)
-    if any(fault.is_in_row for fault in job.hosts.faults):
-        sources["suspects"] = (job.hosts.faults,)
+    if any(fault.is_in_row for fault in job.failures.hosts.faults):
+        sources["suspects"] = (job.failures.hosts.faults,)
     if job.last_cause is not None or (job.ending is not None and job.ending.cause is not None):
         sources["causes"] = (job.last_cause, job.ending.cause if job.ending is not None else None)
     return sources
@@ -209,19 +209,19 @@ def _head(job: Job) -> StoredHead:
         uid=job.uid,
         spec=job.spec,
         submitted=job.submitted,
-        submission=job.submission,
-        exclusive=job.exclusive,
+        submission=job.identity.submission,
+        exclusive=job.identity.exclusive,
         commands=tuple(
             StoredCommand(script=it.script, arguments=it.arguments, directory=it.directory) for it in job.commands
         ),
-        trainings=job.trainings,
-        lineage=job.lineage,
-        users=job.users,
+        trainings=job.rescue.trainings,
+        lineage=job.rescue.lineage,
+        users=job.identity.users,
         arrivals=job.arrivals,
         departures=job.departures,
         watermark=job.watermark,
         # the instant itself has no meaning on another machine
-        backoff=replace(job.backoff, admitted_at=None if job.backoff.admitted_at is None else 0.0),
+        backoff=replace(job.scaling.backoff, admitted_at=None if job.scaling.backoff.admitted_at is None else 0.0),
         lease_s=job.lease_s,
         round=None
         if round_ is None
@@ -240,7 +240,7 @@ def _head(job: Job) -> StoredHead:
         if recovering is None
         else StoredRecovering(uid=recovering.uid, number=recovering.number, size=recovering.size),
         lost=job.lost_at is not None,
-        apart=job.apart_at is not None,
+        apart=job.failures.apart_at is not None,
         ending=None
         if ending is None
         else StoredEnding(

@@ -23,7 +23,7 @@ WRITERS_MAX = 3
 
 def plan_of(job: Job) -> RescuePlan | None:
     """Return the rescue of the last round. None: no node has offered one."""
-    plan = job.work.rescue
+    plan = job.rescue.plan
     return plan if plan is not None and job.round is not None and plan.round_uid == job.round.uid else None
 
 
@@ -62,7 +62,7 @@ def settle(job: Job) -> Job:
         plan = replace(plan, writer="")
     else:
         plan = _choose(job, round_, replace(plan, writer=""))
-    return job if plan == before else replace(job, work=replace(job.work, rescue=plan))
+    return job if plan == before else replace(job, rescue=replace(job.rescue, plan=plan))
 
 
 def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
@@ -94,31 +94,33 @@ def _after_lost_step(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
 
 def _step(node: Node) -> int:
     """Return the step that the node holds. 0: none, or it has begun to write."""
-    return 0 if node.work is None else node.work.rescue.step
+    return 0 if node.work is None else node.work.for_rescue.rescue.step
 
 
 def _preference(node: Node, round_: Round) -> tuple[int, ...]:
     """A result or a write stands. Otherwise the greatest step counts, because survivors may be a step apart. A
     node that could not write comes last."""
     assert node.work is not None
-    it = node.work.rescue
+    it = node.work.for_rescue.rescue
     seat = round_.index.get(node.uid, len(round_.seats) + node.arrival)
     return it.state is RescueState.SAVED, not _is_local(node), it.state, it.step, node.drain is None, -seat
 
 
 def _is_local(node: Node) -> bool:
     """Return whether the write of this node has failed for a reason that other nodes may not have."""
-    return node.work is not None and node.work.rescue.state is RescueState.FAILED and node.work.rescue.is_local
+    return (
+        node.work is not None and node.work.rescue_state is RescueState.FAILED and node.work.for_rescue.rescue.is_local
+    )
 
 
 def _state(node: Node, round_: Round) -> RescueState:
     group = node.worker_group
     if node.work is None or group is None or group.round_uid != round_.uid or node.overdue:
         return RescueState.NONE
-    return node.work.rescue.state
+    return node.work.rescue_state
 
 
 def _ended_by(node: Node, plan: RescuePlan) -> RescuePlan:
     assert node.work is not None
-    it = node.work.rescue
+    it = node.work.for_rescue.rescue
     return replace(plan, writer=node.uid, outcome=f"on {node.name}, {it.text}", saved=it.state is RescueState.SAVED)

@@ -14,12 +14,12 @@ NO_SURVIVOR = "no surviving worker was in a training that can be rescued"
 def note(job: Job, number: int, reported: Rescued) -> Job:
     """Return the job after the report of a node with `--rescue` about this round. A rescue counts before a write that
     has failed, and that before the reason of a node that had nothing to write."""
-    rounds = job.work.rescued
+    rounds = job.rescue.rescued
     if number in rounds and _weight(reported) <= _weight(rounds[number]):
         return job
     rounds = rounds.set(number, reported)
     return replace(
-        job, work=replace(job.work, rescued=rounds if len(rounds) <= ROUNDS_MAX else rounds.delete(min(rounds)))
+        job, rescue=replace(job.rescue, rescued=rounds if len(rounds) <= ROUNDS_MAX else rounds.delete(min(rounds)))
     )
 
 
@@ -29,15 +29,15 @@ def _weight(it: Rescued) -> tuple[bool, int, bool, bool]:
 
 def describe(job: Job, number: int) -> str:
     """Return what was rescued of this round, which is over. Empty: the job has no `--rescue`, or it is not known."""
-    if (it := job.work.rescued.get(number)) is None:
+    if (it := job.rescue.rescued.get(number)) is None:
         return ""
-    if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.work.ended_round == number:
+    if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.rescue.ended_round == number:
         return "its training had ended"
     if not it.saved and it.why_not == HAS_SNAPSHOTS:
         return "its last saved step is in the nodes' memory"
     if not it.saved:
         return f"nothing was rescued: {it.why_not or NO_SURVIVOR}"
-    reached = job.work.reached  # all workers have finished the step of an agreed stop
+    reached = job.status.reached  # all workers have finished the step of an agreed stop
     step = it.step or (reached.step if reached is not None and reached.round == number else 0)
     place = " in the nodes' memory" if it.why_not == HAS_SNAPSHOTS else ""
     return f"step {step} was rescued{place}" if step else f"its last step was rescued{place}"
@@ -45,5 +45,5 @@ def describe(job: Job, number: int) -> str:
 
 def note_ended_round(job: Job, number: int) -> Job:
     """Remember that the last step of round `number` has ended a training, so that round had nothing to rescue."""
-    is_new = job.work.ended_round < number <= job.watermark.round
-    return replace(job, work=replace(job.work, ended_round=number)) if is_new else job
+    is_new = job.rescue.ended_round < number <= job.watermark.round
+    return replace(job, rescue=replace(job.rescue, ended_round=number)) if is_new else job

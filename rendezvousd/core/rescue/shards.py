@@ -8,25 +8,26 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.membership.sealing import started_until_at
-from rendezvousd.core.work import ResizeCost, Work
+from rendezvousd.core.rescue.state import ResizeCost
+from rendezvousd.core.work import Work
 
 SIZE_MIN_S = 60.0
 
 
 def note(job: Job, node: Node, work: Work) -> Job:
     """Return the job with what this node's report means for these waits."""
-    known = job.work
-    if work.snapshot_nodes > known.snapshot_nodes:
-        known = replace(known, snapshot_nodes=work.snapshot_nodes)
+    known = job.rescue
+    if work.for_rescue.snapshot_nodes > known.snapshot_nodes:
+        known = replace(known, snapshot_nodes=work.for_rescue.snapshot_nodes)
     if work.has_shards and not known.has_shards:
         known = replace(known, has_shards=True)
     group = node.worker_group
-    cost_s = 0 if work.recap is None else work.recap.resize_cost_s
+    cost_s = 0 if work.for_failures.recap is None else work.for_failures.recap.resize_cost_s
     if cost_s and group is not None and group.round_uid == job.watermark.round_uid:
         last = known.resize_cost
         if last is None or last.round != group.round or cost_s < last.seconds:
             known = replace(known, resize_cost=ResizeCost(group.round, cost_s))
-    return job if known is job.work else replace(job, work=known)
+    return job if known is job.rescue else replace(job, rescue=known)
 
 
 def until_at(job: Job) -> float | None:
@@ -37,7 +38,7 @@ def until_at(job: Job) -> float | None:
 def explain(job: Job) -> str:
     """Return why nodes are awaited, as the end of a longer line. Empty: none is."""
     if started_until_at(job) is not None:
-        return f"; srun has started {job.work.started_nodes} (last_call_timeout)"
+        return f"; srun has started {job.started_nodes} (last_call_timeout)"
     return "" if _size_until_at(job) is None else f"; the last snapshot fits only {_fitting_nodes(job)} nodes"
 
 
@@ -48,7 +49,7 @@ def lacks_nodes(job: Job) -> bool:
     Why: The scheduler may end the other nodes next, with less time than their writes take.
     Checked in tests/daemon/unit/core/rescue/test_awaited.py.
     """
-    if not job.work.has_shards or job.round is None or job.ending is not None:
+    if not job.rescue.has_shards or job.round is None or job.ending is not None:
         return False
     if job.running is None:
         return job.short_at is not None or shape.usable(job) < _fitting_nodes(job)
@@ -69,15 +70,15 @@ def _size_until_at(job: Job) -> float | None:
     since_at = job.enough_at if job.round is None else job.round.broken_at
     if since_at is None or shape.seatable(job) >= _fitting_nodes(job):
         return None
-    cost_s = 0 if job.work.resize_cost is None else job.work.resize_cost.seconds
+    cost_s = 0 if job.rescue.resize_cost is None else job.rescue.resize_cost.seconds
     return since_at + min(max(cost_s, SIZE_MIN_S), job.spec.timing.join_s)
 
 
 def _fitting_nodes(job: Job) -> int:
     """Return the only number of nodes that can load the snapshot. 0: any can, or the job may not have that many."""
-    cost = job.work.resize_cost
+    cost = job.rescue.resize_cost
     if job.round is None:
-        nodes = job.work.snapshot_nodes
+        nodes = job.rescue.snapshot_nodes
     else:
         nodes = len(job.round.seats) if cost is not None and cost.round == job.round.number else 0
     return nodes if nodes <= job.spec.wanted_nodes else 0

@@ -22,25 +22,37 @@ def note(job: Job, work: Work) -> Job:
     Why: An output folder may have another name in each round, and a new node has never seen the earlier ones.
     Checked in tests/rescue/unit/node/test_trainings.py.
     """
-    trainings, lineage = remember(job.trainings, work.trainings), job.lineage or work.lineage
-    is_same = trainings is job.trainings and lineage == job.lineage
-    return job if is_same else replace(job, trainings=trainings, lineage=lineage)
+    trainings, lineage = (
+        remember(job.rescue.trainings, work.for_rescue.trainings),
+        job.rescue.lineage or work.for_rescue.lineage,
+    )
+    is_same = trainings is job.rescue.trainings and lineage == job.rescue.lineage
+    return job if is_same else replace(job, rescue=replace(job.rescue, trainings=trainings, lineage=lineage))
 
 
 def note_rescue_from(job: Job, work: Work) -> Job:
     """Return the job that knows how a later one would continue it. `work` is that of a node of its last round."""
-    if work.rescue_from in ("", job.work.rescue_from):
+    if work.for_rescue.rescue_from in ("", job.rescue.rescue_from):
         return job
-    return replace(job, work=replace(job.work, rescue_from=work.rescue_from))
+    return replace(job, rescue=replace(job.rescue, rescue_from=work.for_rescue.rescue_from))
 
 
 def rescue_from(job: Job) -> str:
     """Return that value once the job has ended and has left its rescues."""
-    return "" if job.ending is None or job.ending.outcome is Outcome.SUCCEEDED else job.work.rescue_from
+    return "" if job.ending is None or job.ending.outcome is Outcome.SUCCEEDED else job.rescue.rescue_from
 
 
 def inherited(old: Job, report: NodeReport) -> tuple[str, ...]:
     """Return the trainings with which a job begins that this node founds in place of `old`."""
     work = report.work
-    continues = work is not None and work.continues and bool(old.lineage) and work.lineage == old.lineage
-    return old.trainings if continues and (old.ending is None or old.ending.outcome is not Outcome.SUCCEEDED) else ()
+    continues = (
+        work is not None
+        and work.for_rescue.continues
+        and bool(old.rescue.lineage)
+        and work.for_rescue.lineage == old.rescue.lineage
+    )
+    return (
+        old.rescue.trainings
+        if continues and (old.ending is None or old.ending.outcome is not Outcome.SUCCEEDED)
+        else ()
+    )

@@ -52,7 +52,7 @@ def break_if_held(job: Job, uid: NodeUid, now: float) -> Job:
     round_, node = job.running, job.nodes.get(uid)
     if round_ is None or round_.stop is None or node is None or node.work is None or node.worker_group is None:
         return job
-    is_held = node.worker_group.round_uid == round_.uid and node.work.rescue.state is RescueState.HOLDS
+    is_held = node.worker_group.round_uid == round_.uid and node.work.rescue_state is RescueState.HOLDS
     return add_cause(job, replace(round_.stop.cause, at=now), now) if is_held else job
 
 
@@ -178,7 +178,7 @@ def _is_rescued(job: Job) -> bool:
 
 def _with_loss(job: Job, cause: Cause, round_: Round, plan: StopPlan) -> Cause:
     """Return the cause of a drained job, with the reason if its workers have not saved their state."""
-    lost = "the last step" if job.work.has_shards else "the state"  # the nodes still write their newest snapshot
+    lost = "the last step" if job.rescue.has_shards else "the state"  # the nodes still write their newest snapshot
     if round_.cause is not None:
         return replace(cause, note=f"{lost} was not saved: {round_.cause.text}", failure=round_.cause.failure)
     if round_.trainers_in(round_.ends) < len(round_.seats):

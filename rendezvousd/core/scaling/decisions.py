@@ -13,24 +13,25 @@ from rendezvousd.core.settings import Limits
 
 def note_options(job: Job) -> Job:
     """Return the job whose present options an operator has just set."""
-    return replace(job, work=replace(_with(job, steered=_steered(job)).work, has_learned_options=False))
+    job = _with(job, steered=_steered(job))
+    return replace(job, scaling=replace(job.scaling, has_learned_options=False))
 
 
 def note_removal(job: Job, node: Node, by: str, reason: str) -> Job:
-    others = (removal for removal in job.work.decisions.removals if removal.node_name != node.name)
+    others = (removal for removal in job.scaling.decisions.removals if removal.node_name != node.name)
     removal = Removal(node_name=node.name, text=f"{by}: {reason}" if reason else by)
     return _with(job, removals=(*others, removal)[-REMOVALS_KEPT:])
 
 
 def note_store(job: Job) -> Job:
-    return job if job.work.decisions.has_store else _with(job, has_store=True)
+    return job if job.scaling.decisions.has_store else _with(job, has_store=True)
 
 
 def inherit(job: Job, old: Job) -> Job:
     """Return a new job with what its launchers must know of the job before it."""
     cause = None if old.ending is None else old.ending.cause
     closed = cause.text if cause is not None and cause.kind is CauseKind.OPERATOR else ""
-    removals = old.work.decisions.removals if old.ending is None else ()
+    removals = old.scaling.decisions.removals if old.ending is None else ()
     return _with(job, closed=closed, removals=removals) if closed or removals else job
 
 
@@ -46,12 +47,12 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
         return job
     if job.lineup.awaits_options:
         return job
-    kept = report.work.decisions
-    if kept.number <= job.work.decisions.number:
+    kept = report.work.for_scaling.decisions
+    if kept.number <= job.scaling.decisions.number:
         return note_store(job) if kept.has_store else job
-    kept = replace(kept, has_store=kept.has_store or job.work.decisions.has_store)
+    kept = replace(kept, has_store=kept.has_store or job.scaling.decisions.has_store)
     steered = kept.steered
-    if job.submitted is not None and not job.work.has_learned_options:
+    if job.submitted is not None and not job.scaling.has_learned_options:
         kept = replace(kept, steered=_steered(job))
     elif steered is not None and _fits(job, steered, limits):
         spec = replace(
@@ -62,8 +63,8 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
             target_nodes=steered.target_nodes,
             scale_grace_s=steered.grace_ms / 1000,
         )
-        job = replace(job, spec=spec, submitted=job.agreed, work=replace(job.work, has_learned_options=True))
-    return replace(job, work=replace(job.work, decisions=kept))
+        job = replace(job, spec=spec, submitted=job.agreed, scaling=replace(job.scaling, has_learned_options=True))
+    return replace(job, scaling=replace(job.scaling, decisions=kept))
 
 
 def are_kept(job: Job) -> bool:
@@ -88,5 +89,5 @@ def _steered(job: Job) -> Steered:
 
 
 def _with(job: Job, **changes: object) -> Job:
-    decisions: Decisions = replace(job.work.decisions, number=job.work.decisions.number + 1, **changes)
-    return replace(job, work=replace(job.work, decisions=decisions))
+    decisions: Decisions = replace(job.scaling.decisions, number=job.scaling.decisions.number + 1, **changes)
+    return replace(job, scaling=replace(job.scaling, decisions=decisions))

@@ -13,8 +13,10 @@ from rendezvousd.core.round import Round
 def note_world_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:
     """A refusal is remembered, because the workers of the next round would offer that size again."""
     if refuses:
-        job = replace(job, work=replace(job.work, refused_counts=job.work.refused_counts | {len(round_.seats)}))
-    return replace(job, work=replace(job.work, node_counts=node_counts(job, round_, multiple_of, divisor_of)))
+        job = replace(
+            job, scaling=replace(job.scaling, refused_counts=job.scaling.refused_counts | {len(round_.seats)})
+        )
+    return replace(job, node_counts=node_counts(job, round_, multiple_of, divisor_of))
 
 
 def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> tuple[int, ...]:
@@ -33,6 +35,6 @@ def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> t
     most = divisor_of // slots
     divisors = {it for low in range(1, math.isqrt(most) + 1) if not most % low for it in (low, most // low)}
     counts = sorted(
-        it for it in divisors - job.work.refused_counts if not it % options.unit and not it * slots % multiple_of
+        it for it in divisors - job.scaling.refused_counts if not it % options.unit and not it * slots % multiple_of
     )
     return tuple(counts) if any(options.min_nodes <= it <= options.max_nodes for it in counts) else ()

@@ -32,8 +32,8 @@ def growth_due_at(job: Job) -> float | None:
         return None
     if shape.is_short(job):  # no round could follow, as after an operator has raised the minimum
         return None
-    replaces = len(round_.seats) < job.work.full_size
-    allowed_at = round_.sealed_at + (0.0 if replaces else job.backoff.required_s)
+    replaces = len(round_.seats) < job.scaling.full_size
+    allowed_at = round_.sealed_at + (0.0 if replaces else job.scaling.backoff.required_s)
     if spec.target_nodes:
         return max(job.waiting_at + (0.0 if missing(job) == 0 else spec.timing.join_s), allowed_at)
     due_at = job.waiting_at
@@ -58,7 +58,7 @@ def _backed_off_until(job: Job, waiting_at: float) -> float:
     They wait twice as long as the nodes before them, but not beyond the growth back-off window after the last
     admission.
     """
-    backoff, timing = job.backoff, job.spec.timing
+    backoff, timing = job.scaling.backoff, job.spec.timing
     if backoff.admitted_at is None:
         return waiting_at
     wait_s = min(2 * backoff.waited_s, timing.growth_backoff_max_s)
@@ -68,14 +68,19 @@ def _backed_off_until(job: Job, waiting_at: float) -> float:
 def backs_off(job: Job) -> bool:
     """Return whether the growth back-off delays the waiting nodes."""
     due_at = growth_due_at(job)
-    backoff = replace(job.backoff, required_s=0.0, admitted_at=None)
-    return due_at is not None and due_at != growth_due_at(replace(job, backoff=backoff))
+    backoff = replace(job.scaling.backoff, required_s=0.0, admitted_at=None)
+    return due_at is not None and due_at != growth_due_at(replace(job, scaling=replace(job.scaling, backoff=backoff)))
 
 
 def admit_waiting(job: Job, now: float) -> Job:
     """Return the job with a record that its round is broken now to let nodes in."""
     assert job.waiting_at is not None
-    return replace(job, backoff=replace(job.backoff, admitted_at=now, waited_s=now - job.waiting_at))
+    return replace(
+        job,
+        scaling=replace(
+            job.scaling, backoff=replace(job.scaling.backoff, admitted_at=now, waited_s=now - job.waiting_at)
+        ),
+    )
 
 
 def has_room(job: Job) -> bool:
@@ -87,7 +92,7 @@ def has_room(job: Job) -> bool:
 def joining(job: Job) -> int:
     """Return how many of the waiting nodes the shape of the job lets into the running round."""
     assert job.running is not None
-    if job.work.node_counts or job.lineup.places:
+    if job.node_counts or job.lineup.places:
         return max(0, shape.fit(job, min(job.spec.wanted_nodes, shape.seatable(job))) - len(job.running.seats))
     if job.spec.unit == 1 or not job.counts.newcomers_ready:
         return job.counts.newcomers_ready
@@ -116,10 +121,12 @@ def _note_loss(job: Job) -> Job:
         return job
     is_loss = round_.cause.kind in (CauseKind.NODE_LOST, CauseKind.NODE_LEFT)
     is_guest = round_.admitted and round_.broken_at - round_.sealed_at < GUEST_S
-    if len(round_.seats) < job.work.full_size:
+    if len(round_.seats) < job.scaling.full_size:
         return job
     full_size = len(round_.seats) if is_loss and not is_guest else 0
-    return job if full_size == job.work.full_size else replace(job, work=replace(job.work, full_size=full_size))
+    return (
+        job if full_size == job.scaling.full_size else replace(job, scaling=replace(job.scaling, full_size=full_size))
+    )
 
 
 def backoff_after(job: Job, round_: Round) -> GrowthBackoff:
@@ -130,7 +137,7 @@ def backoff_after(job: Job, round_: Round) -> GrowthBackoff:
     Checked in tests/daemon/unit/core/scaling/test_growth.py.
     """
     assert round_.broken_at is not None
-    timing, backoff = job.spec.timing, job.backoff
+    timing, backoff = job.spec.timing, job.scaling.backoff
     ran_s = round_.broken_at - round_.sealed_at
     deliberate = round_.cause is not None and round_.cause.kind in DELIBERATE
     required_s = backoff.required_s

@@ -18,7 +18,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import agreed_stop, growth, saves
-from rendezvousd.core.work import Change
+from rendezvousd.core.scaling.state import Change
 
 ANSWER_S = 10.0  # a node answers within milliseconds
 
@@ -31,7 +31,7 @@ def settle(job: Job, now: float) -> Job:
     Why: What the job chooses to do must cost no work.
     Checked in tests/daemon/unit/core/scaling/test_work.py.
     """
-    round_, change, cause = job.running, job.work.change, _wanted(job, now)
+    round_, change, cause = job.running, job.scaling.change, _wanted(job, now)
     if round_ is None or cause is None:
         if change is None:
             return job
@@ -51,9 +51,9 @@ def settle(job: Job, now: float) -> Job:
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
-    if job.silence.nodes:
+    if job.failures.silence.nodes:
         return None
-    if (change := job.work.change) is None:
+    if (change := job.scaling.change) is None:
         return growth.growth_due_at(job)
     return change.due_at if change.waits else saves.growth_until_at(job)
 
@@ -66,7 +66,7 @@ def has_surplus(job: Job) -> bool:
 
 def waits_for(job: Job) -> Node | None:
     """Return a node whose busy worker delays the change. None: there is none."""
-    waits = job.work.change.waits.items() if job.work.change is not None else ()
+    waits = job.scaling.change.waits.items() if job.scaling.change is not None else ()
     busy = (node for uid, why in waits if why and (node := job.nodes.get(NodeUid(uid))) is not None)
     return min(busy, key=lambda node: node.arrival, default=None)
 
@@ -75,8 +75,8 @@ def _wanted(job: Job, now: float) -> Cause | None:
     if job.running is None or job.running.stop is not None:
         return None
     if has_surplus(job):
-        return Cause(kind=CauseKind.OPERATOR, at=now, text=job.work.steered or "an operator wants fewer nodes")
-    if job.silence.nodes:
+        return Cause(kind=CauseKind.OPERATOR, at=now, text=job.scaling.steered or "an operator wants fewer nodes")
+    if job.failures.silence.nodes:
         return None  # a break would lose the silent members
     at = growth.growth_due_at(job)
     if at is None or now < at:
@@ -120,24 +120,24 @@ def _resize(job: Job, cause: Cause, change: Change, now: float) -> Job:
 
 
 def _with(job: Job, change: Change | None) -> Job:
-    return job if change is job.work.change else replace(job, work=replace(job.work, change=change))
+    return job if change is job.scaling.change else replace(job, scaling=replace(job.scaling, change=change))
 
 
 def answered(change: Change, node: Node) -> Change:
     """Return the change with the present answer of this member."""
     work, group = node.work, node.worker_group
-    if work is None or not work.answers or group is None or group.round_uid != change.round_uid:
+    if work is None or not work.for_scaling.answers or group is None or group.round_uid != change.round_uid:
         return change
-    waits, unsaved = change.waits.set(node.uid, work.busy), change.unsaved.set(node.uid, None)
+    waits, unsaved = change.waits.set(node.uid, work.for_scaling.busy), change.unsaved.set(node.uid, None)
     return replace(
         change,
-        waits=waits if work.busy else waits.delete(node.uid),
-        unsaved=unsaved.delete(node.uid) if work.saves else unsaved,
+        waits=waits if work.for_scaling.busy else waits.delete(node.uid),
+        unsaved=unsaved.delete(node.uid) if work.for_scaling.saves else unsaved,
     )
 
 
 def note_answer(job: Job, node: Node) -> Job:
     """Record whether this member's workers can leave their round now, if a change of size waits for that."""
-    if job.work.change is None or not node.member or node.spec.is_service:
+    if job.scaling.change is None or not node.member or node.spec.is_service:
         return job
-    return replace(job, work=replace(job.work, change=answered(job.work.change, node)))
+    return replace(job, scaling=replace(job.scaling, change=answered(job.scaling.change, node)))

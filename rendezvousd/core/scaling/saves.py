@@ -18,7 +18,8 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.scaling import growth
-from rendezvousd.core.work import SaveAnswers, Work
+from rendezvousd.core.scaling.state import SaveAnswers
+from rendezvousd.core.work import Work
 
 # The limits of a wait for the first save. Most scripts that save at all have done so by the upper one.
 FIRST_WAIT_MIN_S = 120.0
@@ -27,15 +28,21 @@ FIRST_WAIT_MAX_S = 900.0
 
 def note(job: Job, node: Node, work: Work, before: Work | None, now: float) -> Job:
     """Return the job with what this node has reported of its checkpoints. `before`: what it had reported."""
-    if work.checkpoints != NO_CHECKPOINTS:
-        known = job.work.checkpoints.merge(work.checkpoints)
-        job = job if known == job.work.checkpoints else replace(job, work=replace(job.work, checkpoints=known))
-    answers, group = job.work.save_answers, node.worker_group
-    if work.unsaved == (None if before is None else before.unsaved) or group is None or group.round < answers.round:
+    if work.for_scaling.checkpoints != NO_CHECKPOINTS:
+        known = job.scaling.checkpoints.merge(work.for_scaling.checkpoints)
+        job = job if known == job.scaling.checkpoints else replace(job, scaling=replace(job.scaling, checkpoints=known))
+    answers, group = job.scaling.save_answers, node.worker_group
+    if (
+        work.for_scaling.unsaved == (None if before is None else before.for_scaling.unsaved)
+        or group is None
+        or group.round < answers.round
+    ):
         return job
     if group.round > answers.round:
         answers = SaveAnswers(round=group.round)
-    return replace(job, work=replace(job.work, save_answers=_with_answer(answers, node.uid, work.unsaved, now)))
+    return replace(
+        job, scaling=replace(job.scaling, save_answers=_with_answer(answers, node.uid, work.for_scaling.unsaved, now))
+    )
 
 
 def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: float) -> SaveAnswers:
@@ -57,14 +64,20 @@ def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: f
 
 def is_saved(job: Job) -> bool:
     """Return whether the workers of the last round have just finished a checkpoint."""
-    answers = job.work.save_answers
+    answers = job.scaling.save_answers
     return job.round is not None and answers.round == job.round.number and bool(answers.saved) and not answers.saving
 
 
 def _at_stake(job: Job) -> SaveAnswers | None:
     """Return the answers of the running round. None: a break would lose nothing that a wait could keep."""
-    round_, answers = job.running, job.work.save_answers
-    if round_ is None or round_.done or answers.round != round_.number or not answers.answering or job.silence.nodes:
+    round_, answers = job.running, job.scaling.save_answers
+    if (
+        round_ is None
+        or round_.done
+        or answers.round != round_.number
+        or not answers.answering
+        or job.failures.silence.nodes
+    ):
         return None
     return None if is_saved(job) else answers
 
@@ -78,13 +91,13 @@ def growth_until_at(job: Job) -> float | None:
     Why: A join would discard up to a whole interval between two checkpoints.
     Checked in tests/daemon/unit/core/scaling/test_saves.py.
     """
-    answers, change, round_ = _at_stake(job), job.work.change, job.running
+    answers, change, round_ = _at_stake(job), job.scaling.change, job.running
     if answers is None or change is None or round_ is None or job.waiting_at is None or not change.grows:
         return None
     if job.spec.grow is Grow.NOW or job.spec.scale_grace_s:  # the stop has the grace of `rdzvctl scale`
         return None
-    if (newest := job.work.checkpoints.newest) is None:
-        return job.waiting_at + _blind_wait_s(job.work.streak.trained_s + job.waiting_at - answers.since_at)
+    if (newest := job.scaling.checkpoints.newest) is None:
+        return job.waiting_at + _blind_wait_s(job.failures.streak.trained_s + job.waiting_at - answers.since_at)
     unsaved_s = change.asked_at - answers.since_at
     is_cheaper = unsaved_s * len(round_.seats) < (newest.interval_s - unsaved_s) * growth.joining(job)
     if is_cheaper and not answers.saving:
@@ -113,7 +126,7 @@ def stop_until_at(job: Job) -> float | None:
     if round_.stop.cause.kind is CauseKind.GROWTH and not job.spec.scale_grace_s:
         return None  # that has had its wait
     until_at = min(round_.stop.until_at, answers.notice_at) - answers.stop_s
-    newest = job.work.checkpoints.newest
+    newest = job.scaling.checkpoints.newest
     is_known = newest is not None and counts.promised >= len(round_.seats) and not answers.saving
     if is_known and newest is not None and comes_too_late(newest.interval_s, 0.0, until_at - answers.since_at):
         return None
@@ -122,7 +135,7 @@ def stop_until_at(job: Job) -> float | None:
 
 def awaited(job: Job) -> str:
     """Return the change that waits for a save, for people. Empty: none does."""
-    round_, change = job.running, job.work.change
+    round_, change = job.running, job.scaling.change
     if round_ is not None and round_.stop is not None and job.counts.refused and stop_until_at(job) is not None:
         return f"the workers stop after the script's next checkpoint: {round_.stop.cause.text}"
     if change is None or change.waits or growth_until_at(job) is None:

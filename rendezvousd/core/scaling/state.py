@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import math
+
+from immutables import Map
 from msgspec import Struct
+
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
+from rendezvousd.common.decisions import Decisions
+from rendezvousd.core.durability import InRecord, OnNodes, Transient
 
 
 class GrowthBackoff(Struct, frozen=True, kw_only=True):
@@ -12,3 +19,41 @@ class GrowthBackoff(Struct, frozen=True, kw_only=True):
     short_rounds: int = 0  # in a row
     admitted_at: float | None = None  # when a round was last broken to let nodes in
     waited_s: float = 0.0  # how long the first of those nodes had waited
+
+
+class Change(Struct, frozen=True, kw_only=True):
+    """A change of the size of the running round that waits until the workers can leave."""
+
+    round_uid: str
+    asked_at: float
+    waits: Map[str, str]  # by node uid: as `Work.busy`; empty: the node has not answered
+    unsaved: Map[str, None]  # the nodes whose workers would not save their state
+    due_at: float | None  # then nodes without an answer are not waited for
+    grows: bool = False
+
+
+class SaveAnswers(Struct, frozen=True, kw_only=True):
+    """The sum of the `Work.unsaved` of one round. See scaling.saves. The maps are sets of node uids."""
+
+    round: int = 0
+    answering: Map[str, None] = Map()
+    saving: Map[str, None] = Map()
+    saved: Map[str, None] = Map()
+    hurried: Map[str, None] = Map()  # they cannot wait
+    since_at: float = -math.inf  # no training after this instant is saved
+    stop_s: float = 0.0  # the longest --shutdown-timeout
+    notice_at: float = math.inf  # when the first host is taken away
+
+
+class JobScaling(Struct, frozen=True, kw_only=True):
+    """The state of a job's planned changes, and the decisions of its operators."""
+
+    backoff: InRecord[GrowthBackoff] = GrowthBackoff()
+    full_size: Transient[int] = 0  # the nodes of a round that has lost some, until a round has as many again
+    change: Transient[Change | None] = None
+    steered: Transient[str] = ""  # the last change of an operator, for people
+    checkpoints: OnNodes[Checkpoints] = NO_CHECKPOINTS  # see saves.py
+    save_answers: OnNodes[SaveAnswers] = SaveAnswers()
+    refused_counts: Transient[frozenset[int]] = frozenset()  # of nodes, at which workers have refused to train
+    decisions: OnNodes[Decisions] = Decisions()  # see decisions.py
+    has_learned_options: Transient[bool] = False  # a node has returned those of an operator

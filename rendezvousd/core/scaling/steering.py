@@ -36,13 +36,17 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
     )
     if event.target_nodes not in (0, job.spec.target_nodes):  # the operator wants this now
         waiting_at = None if job.waiting_at is None else now
-        job = replace(job, backoff=GrowthBackoff(short_rounds=job.backoff.short_rounds), waiting_at=waiting_at)
+        job = replace(
+            job,
+            waiting_at=waiting_at,
+            scaling=replace(job.scaling, backoff=GrowthBackoff(short_rounds=job.scaling.backoff.short_rounds)),
+        )
     job = decisions.note_options(replace(job, spec=spec, submitted=submitted))
     if job.running is None or not has_surplus(job):
         return give_up_surplus(job, now)
     if job.running.stop is not None and spec.scale_grace_s > 0:  # this grace may end sooner
         return want(job, Cause(kind=CauseKind.OPERATOR, at=now, text=describe(event)), spec.scale_grace_s, now)
-    return replace(job, work=replace(job.work, steered=describe(event)))
+    return replace(job, scaling=replace(job.scaling, steered=describe(event)))
 
 
 def describe(event: OptionsChanged) -> str:

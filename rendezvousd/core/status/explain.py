@@ -56,7 +56,7 @@ def waits_for(job: Job) -> WaitsFor | None:
         return WaitsFor.LOST_NODES
     if ending.too_few_due_at(job) is not None:
         return WaitsFor.NODES
-    if job.work.retry_at is not None:
+    if job.retry_at is not None:
         return WaitsFor.OUTAGE
     if sealing.awaits_offers(job):
         return WaitsFor.READY
@@ -75,7 +75,7 @@ def explain(job: Job, now: float) -> str:
     if job.recovering is not None:
         return _recovering(job, job.recovering, now)
     if silence.is_taken_over(job):
-        return _held_back(job, job.silence.noticed_at, job.silence.reconnects_until_at, now)
+        return _held_back(job, job.failures.silence.noticed_at, job.failures.silence.reconnects_until_at, now)
     if job.running is not None:
         return _running(job, job.running, now)
     return _gathering(job, now)
@@ -126,7 +126,9 @@ def growth_needs(job: Job) -> str:
 
 
 def _is_silence_shown(job: Job) -> bool:
-    return bool(job.silence.nodes) and (job.silence.is_announced or silence.are_all_members_silent(job))
+    return bool(job.failures.silence.nodes) and (
+        job.failures.silence.is_announced or silence.are_all_members_silent(job)
+    )
 
 
 def _broke(round_: Round) -> str:
@@ -192,7 +194,9 @@ def busy_node(job: Job) -> Node | None:
     elif (plan := rescue.plan_of(job)) is not None and plan.writer and not plan.outcome:
         node = job.nodes.get(NodeUid(plan.writer))
     else:
-        waited_for = (it for it in job.nodes.values() if node_loss.is_waited_for(job, it) and it.work and it.work.busy)
+        waited_for = (
+            it for it in job.nodes.values() if node_loss.is_waited_for(job, it) and it.work and it.work.for_scaling.busy
+        )
         node = next(waited_for, None) if job.counts.busy else None
     return None if node is None or node.work is None else node
 
@@ -200,7 +204,11 @@ def busy_node(job: Job) -> Node | None:
 def busy_worker(job: Job) -> str:
     """Return what the worker on `busy_node` does, for people. Empty: there is none."""
     node = busy_node(job)
-    return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy or 'a rescue begins'}"
+    return (
+        ""
+        if node is None or node.work is None
+        else f"on {node.name}, {node.work.for_scaling.busy or 'a rescue begins'}"
+    )
 
 
 def detail_at(job: Job, text: str) -> int:
@@ -245,7 +253,7 @@ def _running(job: Job, round_: Round, now: float) -> str:
         text += (
             f"; it stops after this step: {round_.stop.cause.text}; {ended}, {_left(round_.stop.until_at, now)} left"
         )
-    if job.silence.nodes:
+    if job.failures.silence.nodes:
         text += f"; {silence.describe(job)}"
     if verdicts.is_probing(job):
         text += "; it is a probe without the rescue"
@@ -263,7 +271,7 @@ def _running(job: Job, round_: Round, now: float) -> str:
 
 def _newcomers(job: Job, now: float) -> str:
     waiting, due_at = job.counts.newcomers_ready, growth.growth_due_at(job)
-    if due_at is None or job.silence.nodes:
+    if due_at is None or job.failures.silence.nodes:
         return f"{waiting} spare"
     if job.spec.target_nodes and (missing := growth.missing(job)):
         both = f"{waiting} more and {missing} that {'is' if missing == 1 else 'are'} missing"
@@ -340,8 +348,8 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.READY:
             slow = _names(n for n in job.nodes.values() if n.usable and n.offer_state is OfferState.UNREADY)
             return f"waiting for {slow} to be ready"
-        case WaitsFor.OUTAGE if job.work.retry_at is not None:
-            return f"outage: next try in {_left(job.work.retry_at, now)}; {verdicts.describe_outage(job, now)}"
+        case WaitsFor.OUTAGE if job.retry_at is not None:
+            return f"outage: next try in {_left(job.retry_at, now)}; {verdicts.describe_outage(job, now)}"
         case WaitsFor.WORKER_LEASE:
             return _unreachable(job, now)
         case _:
@@ -351,7 +359,7 @@ def _waiting(job: Job, now: float) -> str:
 
 
 def _held_back(job: Job, lost_at: float | None, until_at: float | None, now: float) -> str:
-    count = len(job.nodes) - len(job.silence.nodes)
+    count = len(job.nodes) - len(job.failures.silence.nodes)
     assert lost_at is not None
     assert until_at is not None
     go = "this node continues" if count == 1 else f"{count} nodes continue"

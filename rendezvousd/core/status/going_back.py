@@ -18,38 +18,40 @@ def note(job: Job, number: int, work: Work) -> Job:
     Why: A job that begins again at step 0 also succeeds.
     Checked in tests/daemon/unit/core/scaling/test_work.py.
     """
-    has_new_reason = bool(work.not_resumed) and job.work.not_resumed[0] != number
+    has_new_reason = bool(work.for_status.not_resumed) and job.status.not_resumed[0] != number
     if has_new_reason:
-        job = replace(job, work=replace(job.work, not_resumed=(number, work.not_resumed)))
-    is_known = job.work.went_back_round == number
-    steps = job.work.went_back_steps if is_known else work.went_back
+        job = replace(job, status=replace(job.status, not_resumed=(number, work.for_status.not_resumed)))
+    is_known = job.status.went_back_round == number
+    steps = job.status.went_back_steps if is_known else work.for_status.went_back
     return job if steps is None or (is_known and not has_new_reason) else _went_back(job, number, *steps)
 
 
 def note_reached(job: Job, reached: Reached | None) -> Job:
     """Return the job that knows of this step. Rounds that the job does not have are ignored."""
-    known = job.work.reached
+    known = job.status.reached
     if reached is None or reached.round > job.watermark.round or (known is not None and reached <= known):
         return job
-    return replace(job, work=replace(job.work, reached=reached))
+    return replace(job, status=replace(job.status, reached=reached))
 
 
 def went_back(job: Job) -> str:
     """Return how the last round went back, for people. Empty: it did not."""
-    return job.work.went_back if job.work.went_back_round == job.watermark.round else ""
+    return job.status.went_back if job.status.went_back_round == job.watermark.round else ""
 
 
 def _went_back(job: Job, number: int, before: int, after: int) -> Job:
     text = f"round {number} went back from step {before} to step {after}; {_why_back(job, number)}"
-    return replace(job, work=replace(job.work, went_back=text, went_back_round=number, went_back_steps=(before, after)))
+    return replace(
+        job, status=replace(job.status, went_back=text, went_back_round=number, went_back_steps=(before, after))
+    )
 
 
 def _why_back(job: Job, number: int) -> str:
-    if job.work.not_resumed[0] == number:
-        return job.work.not_resumed[1]
-    reached, cause = job.work.reached, job.last_cause
+    if job.status.not_resumed[0] == number:
+        return job.status.not_resumed[1]
+    reached, cause = job.status.reached, job.last_cause
     last = reached.round if reached is not None and reached.round < number else number - 1
-    if (it := job.work.rescued.get(last)) is not None and it.saved:
+    if (it := job.rescue.rescued.get(last)) is not None and it.saved:
         return f"{rescued.describe(job, last)}, but the workers have not resumed from it"
     if it is not None:
         return rescued.describe(job, last) + (f"; the round before broke: {cause.text}" if cause is not None else "")

@@ -86,7 +86,7 @@ def activity(job: Job) -> Activity | None:
         return None
     if job.recovering is not None:
         return Activity.TRAINING  # the workers of an earlier daemon's round
-    if job.work.retry_at is not None or verdicts.is_probing(job):
+    if job.retry_at is not None or verdicts.is_probing(job):
         return Activity.OUTAGE
     if job.running is not None and job.running.stop is not None:
         return Activity.STOPPING
@@ -136,16 +136,16 @@ def _nodes(before: Job | None, job: Job, events: Iterable[Event]) -> Iterator[Jo
             seen.add(uid)
             if (found := _node(before, job, uid, event)) is not None:
                 yield found
-    if before is not None and before.silence.nodes and not job.silence.nodes:
+    if before is not None and before.failures.silence.nodes and not job.failures.silence.nodes:
         yield from _lost_after_silence(before, job, seen)
 
 
 def _lost_after_silence(before: Job, job: Job, named: set[NodeUid]) -> Iterator[JobEvent]:
     """Yield the losses of silent members, except those that an event has `named`."""
-    lost_at = job.losses[-1].at if job.losses else 0.0
-    for uid, silent in sorted(before.silence.nodes.items()):
+    lost_at = job.status.losses[-1].at if job.status.losses else 0.0
+    for uid, silent in sorted(before.failures.silence.nodes.items()):
         if uid not in job.nodes and uid not in named:
-            silent_s = max(lost_at, before.silence.noticed_at) - silent.since_at
+            silent_s = max(lost_at, before.failures.silence.noticed_at) - silent.since_at
             text = f"node {silent.name} is lost: silent for {silent_s:.0f} s"
             yield JobEvent(kind=JobEventKind.NODE_LOST, text=text, node=silent.name, silent_s=silent_s)
 
@@ -180,10 +180,10 @@ def _departed(name: str, departure: Departure) -> JobEvent:
 
 
 def _steps(before: Job | None, job: Job) -> Iterator[JobEvent]:
-    if before is not None and before.work.went_back_round != job.work.went_back_round:
-        yield JobEvent(kind=JobEventKind.WENT_BACK, text=job.work.went_back, round=job.work.went_back_round)
-    known = () if before is None else before.vitals.alerts
-    for it in job.vitals.alerts if job.vitals.alerts is not known else ():
+    if before is not None and before.status.went_back_round != job.status.went_back_round:
+        yield JobEvent(kind=JobEventKind.WENT_BACK, text=job.status.went_back, round=job.status.went_back_round)
+    known = () if before is None else before.diagnosis.alerts
+    for it in job.diagnosis.alerts if job.diagnosis.alerts is not known else ():
         if it not in known:
             yield JobEvent(kind=JobEventKind.ALERT, text=it.text, round=it.round, alert=it.kind)
 

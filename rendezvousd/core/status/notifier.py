@@ -24,61 +24,61 @@ def note(job: Job, uid: NodeUid) -> Job:
     Checked in tests/daemon/sim/test_bad_hosts.py.
     """
     node = job.nodes.get(uid)
-    if node is None or node.work is None or not node.work.duties or job.ending is not None:
+    if node is None or node.work is None or not node.work.for_status.duties or job.ending is not None:
         return job
-    is_better = not job.work.notifier_flaws or _flaws(job, node) < job.work.notifier_flaws
+    is_better = not job.status.notifier_flaws or _flaws(job, node) < job.status.notifier_flaws
     return _choose(job, node) if is_better else job
 
 
 def note_end(job: Job, report: NodeReport) -> Job:
     """Return the job that knows which launcher reports its end, so that the ones that leave later do not repeat it."""
-    if report.work is not None and report.work.duties & REPORTS_END and not job.work.end_reporter:
-        return replace(job, work=replace(job.work, end_reporter=report.uid))
-    if job.work.end_reporter and report.leaving is None:
-        return replace(job, work=replace(job.work, end_reporter=""))
+    if report.work is not None and report.work.for_status.duties & REPORTS_END and not job.status.end_reporter:
+        return replace(job, status=replace(job.status, end_reporter=report.uid))
+    if job.status.end_reporter and report.leaving is None:
+        return replace(job, status=replace(job.status, end_reporter=""))
     return job
 
 
 def settle(job: Job) -> Job:
     """Return the job with another notifier, if that is gone or has got a flaw. Only then it looks at every node."""
-    if not job.work.notifier_flaws or job.ending is not None:
+    if not job.status.notifier_flaws or job.ending is not None:
         return job
-    node = job.nodes.get(NodeUid(job.work.notifier))
-    if node is not None and _flaws(job, node) <= job.work.notifier_flaws:
+    node = job.nodes.get(NodeUid(job.status.notifier))
+    if node is not None and _flaws(job, node) <= job.status.notifier_flaws:
         return job
-    able = (other for other in job.nodes.values() if other.work is not None and other.work.duties)
+    able = (other for other in job.nodes.values() if other.work is not None and other.work.for_status.duties)
     best = min(able, key=lambda other: (_flaws(job, other), other is not node, other.arrival), default=None)
     return _choose(job, best)
 
 
 def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
     lean = Node(uid=node.uid, name=node.name, arrival=node.arrival, spec=node.spec, machine=node.machine)
-    return replace(job, losses=(*job.losses, Loss(lean, why, now))[-LOSSES_KEPT:])
+    return replace(job, status=replace(job.status, losses=(*job.status.losses, Loss(lean, why, now))[-LOSSES_KEPT:]))
 
 
 def for_nodes(job: Job, now: float) -> Hosts:
-    if not job.work.notifier:
-        return Hosts(bad=tuple(case.verdict for case in job.hosts.cases), cleared=job.hosts.cleared)
-    has_others = any(node.uid != job.work.notifier and node.leaving is None for node in job.nodes.values())
-    has_others = has_others or job.work.end_reporter not in ("", job.work.notifier)
-    return replace(for_messages(job, now), notifier_uid=job.work.notifier, has_others=has_others)
+    if not job.status.notifier:
+        return Hosts(bad=tuple(case.verdict for case in job.failures.hosts.cases), cleared=job.failures.hosts.cleared)
+    has_others = any(node.uid != job.status.notifier and node.leaving is None for node in job.nodes.values())
+    has_others = has_others or job.status.end_reporter not in ("", job.status.notifier)
+    return replace(for_messages(job, now), notifier_uid=job.status.notifier, has_others=has_others)
 
 
 def for_messages(job: Job, now: float) -> Hosts:
     """Return what a command of `--on-event` must know about the hosts."""
-    streak = job.work.streak
+    streak = job.failures.streak
     lasts = streak.outage is not None and streak.age_s - streak.outage.began_s >= OUTAGE_S
     return Hosts(
-        bad=tuple(case.verdict for case in job.hosts.cases),
-        cleared=job.hosts.cleared,
-        lost=tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S),
-        outage=verdicts.describe_outage(job, now) if job.work.retry_at is not None and lasts else "",
+        bad=tuple(case.verdict for case in job.failures.hosts.cases),
+        cleared=job.failures.hosts.cleared,
+        lost=tuple(_lost_host(loss) for loss in job.status.losses if now - loss.at < LOSS_SHOWN_S),
+        outage=verdicts.describe_outage(job, now) if job.retry_at is not None and lasts else "",
         silent=_silent_machines(job),
     )
 
 
 def _silent_machines(job: Job) -> tuple[str, ...]:
-    uids = job.silence.nodes if job.silence.is_announced else ()
+    uids = job.failures.silence.nodes if job.failures.silence.is_announced else ()
     nodes = (job.nodes[NodeUid(uid)] for uid in uids if uid in job.nodes)
     return tuple(sorted({node.machine or node.name for node in nodes})[:LOSSES_KEPT])
 
@@ -91,13 +91,13 @@ def _lost_host(loss: Loss) -> LostHost:
 
 def _flaws(job: Job, node: Node) -> tuple[int, ...]:
     """Return a sort key. If the host of the daemon dies, another node must be left to report that."""
-    duties = 0 if node.work is None else node.work.duties
+    duties = 0 if node.work is None else node.work.for_status.duties
     is_unsound = bool(node.unfit) or job.case_of(node) is not None
     leaves = node.leaving is not None or node.drain is not None
-    return -duties, node.uid in job.silence.nodes, leaves, is_unsound, node.hosts_daemon
+    return -duties, node.uid in job.failures.silence.nodes, leaves, is_unsound, node.hosts_daemon
 
 
 def _choose(job: Job, node: Node | None) -> Job:
     if node is None:  # the last one may still have to read that it reports the end
-        return replace(job, work=replace(job.work, notifier_flaws=()))
-    return replace(job, work=replace(job.work, notifier=node.uid, notifier_flaws=_flaws(job, node)))
+        return replace(job, status=replace(job.status, notifier_flaws=()))
+    return replace(job, status=replace(job.status, notifier=node.uid, notifier_flaws=_flaws(job, node)))

@@ -35,7 +35,7 @@ def store_kept_s(job: Job, hosting: Hosting, *, is_shared: bool) -> float:
     A daemon keeps a silent job for a lease and the join timeout, and the local backend keeps it through an outage of
     that length. `may_return` follows. `is_shared`: etcd or a folder has the job, and each takeover restarts its timers.
     """
-    if not job.work.decisions.has_store:
+    if not job.scaling.decisions.has_store:
         return 0.0
     if is_shared:
         return math.inf

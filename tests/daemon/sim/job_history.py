@@ -308,7 +308,7 @@ class JobHistory(RuleBasedStateMachine):
     def may_take_part(self, node: FakeNode) -> bool:
         """Return whether the node stays, and does not belong to another submission."""
         job = self.sim.job_or_none
-        waits = job is not None and job.exclusive and node.submission not in ("", job.exclusive)
+        waits = job is not None and job.identity.exclusive and node.submission not in ("", job.identity.exclusive)
         return not (waits or node.leaving_for_good or node.uid in self.sim.checker.barred)
 
     def fill_up(self) -> None:

@@ -210,13 +210,13 @@ class OutageJob:
             if not round_.error:
                 round_.step += 1
                 round_.now += self.step_s
-        if round_.step > first and self.reports_steps and self.job.hosts.cases:
+        if round_.step > first and self.reports_steps and self.job.failures.hosts.cases:
             for node in members:
                 self._tell(node, facts.WorkersBegan(round_uid=self.job.running.uid, after_step=first, local_rank=0))
             self._exchange()
         self.now = round_.now
         self.job = machine.step(self.job, TimePassed(), self.now)
-        if self.job.hosts.cases:
+        if self.job.failures.hosts.cases:
             self._exchange()
         if not is_probe:
             self.saved = round_.step

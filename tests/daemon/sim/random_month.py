@@ -23,8 +23,8 @@ from rendezvousd.core.membership import member_ends
 from rendezvousd.core.membership.counts import recompute
 from rendezvousd.core.membership.node import Failure, Node, NodeSpec, Offer, WorkerGroupStatus
 from rendezvousd.core.membership.state import MembershipEnd
-from rendezvousd.core.work import Work
 from tests.support.job_sim import job_spec
+from tests.support.work import work_with
 
 MONTH_S = 30 * DAY_S
 SPARES = 3
@@ -73,7 +73,7 @@ class RandomMonth:
             self._look()
 
     def _look(self):
-        for case in self.job.hosts.cases:
+        for case in self.job.failures.hosts.cases:
             (self.confirmed if case.verdict.is_confirmed else self.suspected).add(case.verdict.node_name)
 
     def _break(self, name):
@@ -83,13 +83,15 @@ class RandomMonth:
         job = self.job
         running = job.running
         group = WorkerGroupStatus(round_uid=running.uid, round=running.number, phase=WorkerGroupPhase.FAILED)
-        node = replace(job.nodes[name], worker_group=group, work=Work(recap=Recap(step=int(self._now))))
+        node = replace(job.nodes[name], worker_group=group, work=work_with(recap=Recap(step=int(self._now))))
         cause = member_ends.worker_failed(node, self._chance.choice(self._failures), self._now)
         ends = Map(dict.fromkeys(running.index, MembershipEnd.STOPPED))
         broken = replace(running, causes=(cause,), broken_at=self._now, ends=ends)
         self.job = root_cause.fix_root_cause(replace(job, round=broken, nodes=job.nodes.set(name, node)), self._now)
         self._look()
-        if self.job.round.given_up or any(case.verdict.node_name in running.index for case in self.job.hosts.cases):
+        if self.job.round.given_up or any(
+            case.verdict.node_name in running.index for case in self.job.failures.hosts.cases
+        ):
             self._seal()
         else:  # sound members keep their seats
             again = replace(running, number=running.number + 1, sealed_at=self._now)

@@ -36,7 +36,7 @@ class ScheduledMonth:
                 assert name not in self.job.roster(), f"{name} has kept its seat"
                 self.job.lose(name)
                 self.job.add(next(self._names))
-            bad = {case.verdict.node_name for case in self.job.job.hosts.cases if case.verdict.is_confirmed}
+            bad = {case.verdict.node_name for case in self.job.job.failures.hosts.cases if case.verdict.is_confirmed}
             assert bad <= self.job.unfit
         self.job.steps = self.schedule.steps
         assert self.job.run(lambda _: None)

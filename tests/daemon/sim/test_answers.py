@@ -11,11 +11,11 @@ from rendezvousd.common.model import OnDaemonLoss, Rescue, RescueState, WorkerGr
 from rendezvousd.core.events import RestartRequested
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.membership.node import WorkerGroupStatus
-from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX
 from tests.daemon.sim.engine_sim import SimNode, beating, engine_running
 from tests.support.simloop import simulate
+from tests.support.work import work_with
 
 STOPPING = WorkerGroupPhase.STOPPING
 LARGE = 4 * SMALL_MAX
@@ -133,17 +133,17 @@ def test_in_a_large_job_only_the_writer_of_a_rescue_is_notified_before_the_outco
             broken = nodes[0].job().running.uid
             for node in nodes:
                 node.worker_group = WorkerGroupStatus(round_uid=broken, round=1, phase=STOPPING, alive=1)
-                node.work = Work(rescue=Rescue(state=RescueState.HOLDS, step=7))
+                node.work = work_with(rescue=Rescue(state=RescueState.HOLDS, step=7))
             writer = nodes[5]
-            writer.work = Work(rescue=Rescue(state=RescueState.HOLDS, step=8))
+            writer.work = work_with(rescue=Rescue(state=RescueState.HOLDS, step=8))
             await engine.apply("job", RestartRequested(by="op", reason=""))
             before = [node.notified for node in nodes]
             for node in nodes:
                 node.report()
             await asyncio.sleep(0.05)
-            assert writer.job().work.rescue.writer == writer.uid
+            assert writer.job().rescue.plan.writer == writer.uid
             assert [node for node, count in zip(nodes, before, strict=True) if node.notified > count] == [writer]
-            writer.work = Work(rescue=Rescue(state=RescueState.SAVED, text="saved"))
+            writer.work = work_with(rescue=Rescue(state=RescueState.SAVED, text="saved"))
             writer.report()
             await asyncio.sleep(0.05)
             assert all(node.notified > count for node, count in zip(nodes, before, strict=True))

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from rendezvousd.app import job_notices
 from rendezvousd.core.failures import recurring
+from rendezvousd.core.failures.state import JobFailures
 from rendezvousd.core.persistence.findings import findings_of, with_findings
-from rendezvousd.core.work import JobWork
 from rendezvousd.engine.history import History
 from tests.daemon.sim.outage_job import OutageJob
 
@@ -28,7 +28,7 @@ def last_rank_fails(error, step_of_round):
 
 
 def blames(job):
-    return [alert.text for alert in job.job.vitals.alerts if "may be bad" in alert.text]
+    return [alert.text for alert in job.job.diagnosis.alerts if "may be bad" in alert.text]
 
 
 @pytest.mark.parametrize("step", [24, 1024])
@@ -38,9 +38,9 @@ def test_bad_data_is_named_with_its_step_its_rounds_and_its_hosts(step):
     assert f"the same error has come at step {step + 1} in rounds 1, 2, 3 and " in text
     assert "on b, a, so no host is the cause: OSError: part 25" in text
     assert ("went to waiting for an outage" in text) == (step == 1024)
-    assert (job.job.hosts.cases, len(job.job.round.seats), len(blames(job)) <= 1) == ((), 2, True)
-    stored = replace(job.job, work=JobWork())
-    assert recurring.describe(with_findings(stored, findings_of(job.job)).work.streak).endswith("ends too early")
+    assert (job.job.failures.hosts.cases, len(job.job.round.seats), len(blames(job)) <= 1) == ((), 2, True)
+    stored = replace(job.job, failures=JobFailures())
+    assert recurring.describe(with_findings(stored, findings_of(job.job)).failures.streak).endswith("ends too early")
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_bad_data_is_named_with_its_step_its_rounds_and_its_hosts(step):
 def test_errors_of_a_gpu_or_the_network_and_at_other_steps_still_count(error, step_of_round):
     job = last_rank_fails(error, step_of_round)
     assert "the same error" not in job.job.ending.cause.text
-    assert job.job.hosts.faults
+    assert job.job.failures.hosts.faults
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_the_daemon_holds_its_message_about_a_suspect_that_bad_data_may_clear(mo
         follow()
 
     async def scene():
-        while not job.job or not job.job.hosts.cases:
+        while not job.job or not job.job.failures.hosts.cases:
             fail_at_the_step("c")
         if next_round == "fails":
             fail_at_the_step("b")

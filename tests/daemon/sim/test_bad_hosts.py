@@ -44,7 +44,7 @@ def rosters(job):
 
 
 def verdicts(job):
-    return {case.verdict.machine: case.verdict.is_confirmed for case in job.job.hosts.cases}
+    return {case.verdict.machine: case.verdict.is_confirmed for case in job.job.failures.hosts.cases}
 
 
 def replaced(job):
@@ -181,7 +181,7 @@ def test_bad_host_is_one_that_stays_unfit(file, exits):
     assert (verdicts(job), replaced(job), notified(job, "bad-host")) == ({"gpu-b": True}, exits, [("a", "gpu-b")])
     job.unfit = set()
     job.pass_time(11)
-    assert job.job.hosts.cleared == (() if file else ("gpu-b",))
+    assert job.job.failures.hosts.cleared == (() if file else ("gpu-b",))
 
 
 @pytest.mark.parametrize(("unfit", "count"), [("abc", 2), ("abcde", 0)])
@@ -272,7 +272,7 @@ def test_notifier_is_replaced_if_its_loss_ends_a_drained_job():
     for node in job.nodes:
         job._tell(node, facts.DrainRequested(reason="got SIGTERM", grace_s=60.0))
     job.pass_time(1)
-    job.lose(job.job.work.notifier)
+    job.lose(job.job.status.notifier)
     job.pass_time(10)
     assert job.job.ending.exit_code == 93
     assert len(notified(job, "end")) == 1

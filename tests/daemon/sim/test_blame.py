@@ -21,7 +21,7 @@ def cluster(names, size, kind=OutageJob):
 
 
 def standings(job):
-    return {case.verdict.node_name: case.verdict.is_confirmed for case in job.job.hosts.cases}
+    return {case.verdict.node_name: case.verdict.is_confirmed for case in job.job.failures.hosts.cases}
 
 
 def events(job, kind):
@@ -64,7 +64,7 @@ def test_suspicion_fades_while_the_host_trains_well(rounds):
     for _ in range(rounds):
         job.fail("", STALE, 40 // rounds)
     assert len(events(job, "alert")) == 1, "only the suspicion needs a person"
-    assert job.job.vitals.alerts[-1].text == "host gpu-b (node b) is cleared: it has trained well since its faults"
+    assert job.job.diagnosis.alerts[-1].text == "host gpu-b (node b) is cleared: it has trained well since its faults"
     job.add("s")
     job.fail("a", SEGFAULT, 1)
     assert job.roster() == ["a", "b"]
@@ -189,7 +189,7 @@ def test_a_suspicion_that_has_faded_stays_so_at_the_next_daemon():
     job.pass_time(400)
     job.restart_daemon()
     job.roster()
-    assert (len(job.job.hosts.faults), standings(job)) == (2, {})
+    assert (len(job.job.failures.hosts.faults), standings(job)) == (2, {})
 
 
 def test_the_sound_node_of_a_month_with_a_kill_and_an_exception_keeps_its_seat():

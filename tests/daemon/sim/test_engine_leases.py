@@ -28,7 +28,7 @@ def attended(engine: Engine) -> bool:
     may have a node whose loss is among them.)"""
     busy = engine._serving | engine._inbox.keys()
     return all(
-        engine._leases.get(run_id, uid) is not None or uid in engine.job_entries[run_id].job.silence.nodes
+        engine._leases.get(run_id, uid) is not None or uid in engine.job_entries[run_id].job.failures.silence.nodes
         for run_id in engine.job_entries.keys() - busy
         for uid in engine.job_entries[run_id].job.nodes
     )

@@ -146,7 +146,7 @@ BY_RULES: dict[str, Mutation] = {
     ),
     "a launcher of another submission joins": (
         instances.kept_apart,
-        "return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive",
+        "return report.exclusive and bool(job.identity.exclusive) and report.submission != job.identity.exclusive",
         "return False",
     ),
     "a job whose nodes fell silent gives way": (lost.note_lost, "return replace(job, lost_at=now)", "return job"),

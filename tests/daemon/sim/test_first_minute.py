@@ -14,12 +14,12 @@ from rdzv.node.launcher.survey import check
 from rendezvousd.common.paths import GLOO, Path, Paths, Result, Trouble
 from rendezvousd.common.vitals import NETWORK, Alert
 from rendezvousd.core.membership.job_spec import JobSpec
-from rendezvousd.core.work import Work
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import paths_pb
 from tests.daemon.sim.engine_sim import SimNode, beating, engine_running
 from tests.support.simloop import simulate
+from tests.support.work import work_with
 
 
 def paths_of(number):
@@ -75,7 +75,7 @@ def test_one_node_behind_a_firewall_and_one_with_another_torch_are_named_with_co
             *(check(paths_of(number), it, network) for it in received(renderer, node).neighbours)
         ):
             if text:
-                node.work = Work(alerts=(Alert(NETWORK, text, 1),))
+                node.work = work_with(alerts=(Alert(NETWORK, text, 1),))
                 node.report()
 
     async def story():

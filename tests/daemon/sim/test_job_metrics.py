@@ -11,13 +11,13 @@ from rendezvousd.common.model import Progress
 from rendezvousd.common.vitals import Alert
 from rendezvousd.core.events import CloseRequested
 from rendezvousd.core.membership.job_spec import JobSpec
-from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import job_metrics
 from rendezvousd.http.metrics import Metrics
 from tests.daemon.sim.engine_sim import SimNode, engine_running
 from tests.support.simloop import simulate
+from tests.support.work import work_with
 
 
 async def start(engine: Engine, run_id: str, count: int) -> list[SimNode]:
@@ -50,7 +50,7 @@ def test_a_job_has_its_step_and_its_alerts_and_its_name_stays_text() -> None:
     async def story() -> None:
         async with engine_running() as (engine, _):
             first, _ = await start(engine, name, 2)
-            first.work = Work(alerts=(Alert("checkpoint", "none for an hour"), Alert("made up", "by a client")))
+            first.work = work_with(alerts=(Alert("checkpoint", "none for an hour"), Alert("made up", "by a client")))
             first.report()
             first.row.record_progress(Progress(workers=1, step=41, idle_s=0.0, step_s=0.5), engine.now())
             await asyncio.sleep(0.1)

@@ -106,7 +106,7 @@ def test_a_spare_is_tried_without_a_pause_and_without_blame():
     job = OutageJob("abc", (2, 2))
     assert job.run(broken_node("b", 700))
     assert (job.rounds[-1].nodes, pauses(job), job.restarts) == (["a", "c"], [0, 0], 1)
-    assert not any(fault.pause for fault in job.job.hosts.faults)
+    assert not any(fault.pause for fault in job.job.failures.hosts.faults)
 
 
 def test_no_spare_is_tried_that_the_saved_step_cannot_reach():

@@ -13,8 +13,8 @@ from rdzv.node.agent.diagnosis.pauses import HangWatch, Look, PauseWatch
 from rdzv.page.layout import CHECKPOINT, NO_STEP, RESCUE, Stage
 from rendezvousd.common.model import Collective
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause
-from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 DEFAULT = Limits(learns=True, for_rescue=True)
 SAVE = {"phase": CHECKPOINT, "is_save": True, "phase_number": 1}
@@ -71,7 +71,7 @@ class Training:
 
     def _poll(self, rank, reading, look):
         progress = self.watches[rank]
-        progress.known = progress.known.merge(self.sim.job.work.pauses)
+        progress.known = progress.known.merge(self.sim.job.failures.pauses)
         idle = progress.update({0: reading}, self.sim.now)[0]
         watch = progress.watches[0]
         if watch.wants_look:
@@ -79,7 +79,7 @@ class Training:
         if text := watch.take_alert(rank):
             self.alerts.append(text)
         node = self.nodes[rank]
-        node.work = Work(pauses=progress.known)
+        node.work = work_with(pauses=progress.known)
         if idle.is_overdue:
             node.suspects()
         else:
@@ -237,9 +237,9 @@ def test_a_new_leader_learns_the_pauses_and_returns_no_restart_twice():
     training.pause(200)
     training.train()
     job = training.sim.job
-    training.sim.job_or_none = replace(job, work=replace(job.work, pauses=NO_PAUSES))
+    training.sim.job_or_none = replace(job, failures=replace(job.failures, pauses=NO_PAUSES))
     training.sim.exchange()
-    assert (training.sim.job.work.pauses, training.restarts_left) == (job.work.pauses, 3)
+    assert (training.sim.job.failures.pauses, training.restarts_left) == (job.failures.pauses, 3)
 
 
 def test_all_sides_agree_on_the_longest_of_many_phases():

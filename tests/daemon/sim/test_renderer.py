@@ -105,7 +105,7 @@ def test_a_large_job_repeats_its_memo_only_until_a_node_has_it(monkeypatch) -> N
             entry = engine.job_entry("job")
 
             def sent_with(node: SimNode, streak: Streak) -> Streak | None:
-                entry.job = replace(entry.job, work=replace(entry.job.work, streak=streak))
+                entry.job = replace(entry.job, failures=replace(entry.job.failures, streak=streak))
                 verdict = pb.DesiredState.FromString(renderer.desired_state("job", node.uid, bytes(8))).work.verdict
                 assert verdict.round == streak.round
                 return from_memo(verdict.memo).streak if verdict.memo else None

@@ -33,6 +33,7 @@ from tests.sim.world.plan import Fault, Wide
 from tests.support.mutations import mutated
 from tests.support.simloop import simulate
 from tests.support.slow import HUNT, SEED, slow
+from tests.support.work import work_with
 
 pytestmark = KILLS_PROCESSES
 
@@ -263,7 +264,7 @@ def test_reset_of_all_streams_keeps_the_round(first_s, second_s):
         await pair.run(second_s, pair.a)
         pair.b.report()
         await pair.run(30, pair.a, pair.b, steps=True)
-        assert (pair.job.running.number, pair.job.losses, len(pair.job.silence.nodes)) == (1, (), 0)
+        assert (pair.job.running.number, pair.job.status.losses, len(pair.job.failures.silence.nodes)) == (1, (), 0)
 
     play(story)
 
@@ -297,7 +298,7 @@ def test_closed_connection_that_arrives_with_a_delayed_heartbeat_is_only_silence
     play(story)
 
 
-@with_pair(work=Work(duties=2))
+@with_pair(work=work_with(duties=2))
 async def test_a_silence_that_lasts_is_shown_and_one_that_ends_gets_one_line(pair):
     before = len(pair.events())
     await pair.run(9.5, pair.b)
@@ -308,9 +309,9 @@ async def test_a_silence_that_lasts_is_shown_and_one_that_ends_gets_one_line(pai
     assert [(node.state, round(node.silent_ms / 1000)) for node in view.nodes] == [("running", 0), ("silent", 31)]
     assert view.explain.endswith("node b is silent")
     assert [alert.kind for alert in view.alerts] == ["silence"]
-    assert pair.job.work.notifier == "a"
+    assert pair.job.status.notifier == "a"
     await pair.run(2, pair.a, pair.b)
-    assert (alerts.standing(pair.job), pair.job.losses, pair.job.hosts.cases) == ([], (), ())
+    assert (alerts.standing(pair.job), pair.job.status.losses, pair.job.failures.hosts.cases) == ([], (), ())
 
 
 @with_pair()
@@ -354,7 +355,7 @@ async def test_a_wholly_silent_job_rests_until_its_alert_and_its_limit(pair):
     began_at = pair.engine.now()
     with mock.patch.object(silence, "evaluate", wraps=silence.evaluate) as evaluate:
         await pair.run(silence.ALERT_S + 0.5)
-        assert pair.job.silence.is_announced
+        assert pair.job.failures.silence.is_announced
         await pair.run(pair.spec.timing.join_s - 100)
         waited_s = pair.engine.now() - began_at
         assert await pair.breaks_after_s() == pair.spec.timing.join_s + pair.spec.timing.lease_s - waited_s

@@ -35,9 +35,9 @@ class CoreStory(JobSim):
         super().send(node)
 
     def apply(self, event: Event) -> None:
-        known = self.job.vitals.alerts
+        known = self.job.diagnosis.alerts
         super().apply(event)
-        for alert in self.job.vitals.alerts[len(known) :]:
+        for alert in self.job.diagnosis.alerts[len(known) :]:
             self._transcript.alerted(self._time, alert.text)
         self._transcript.explained(self._time, self.explanation)
 

@@ -232,7 +232,7 @@ BUGS: dict[str, Bug] = {
     "a launcher of another submission joins a job that runs": _bug(
         69,
         instances.kept_apart,
-        "return report.exclusive and bool(job.exclusive) and report.submission != job.exclusive",
+        "return report.exclusive and bool(job.identity.exclusive) and report.submission != job.identity.exclusive",
         "return False",
     ),
     "a job gives way to a stale launcher at any time": _bug(

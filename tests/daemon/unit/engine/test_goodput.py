@@ -181,7 +181,7 @@ def test_the_time_in_which_a_survivor_writes_is_a_rescue(new_job):
     broken = job.sim.job
     for outcome, doing in (("", Activity.RESCUING), ("saved", Activity.STOPPING)):
         plan = RescuePlan(round_uid=broken.round.uid, writer="b", outcome=outcome)
-        assert activity(replace(broken, work=replace(broken.work, rescue=plan))) is doing
+        assert activity(replace(broken, rescue=replace(broken.rescue, plan=plan))) is doing
 
 
 def test_a_hang_is_shown_while_it_lasts_and_a_long_step_is_not(new_job):

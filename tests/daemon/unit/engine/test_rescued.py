@@ -10,7 +10,7 @@ from rdzv.node.agent.step import report
 from rdzv.node.connection import convert as of_node
 from rendezvousd.common.model import Rescued
 from rendezvousd.core.status.history import JobEventKind, what_happened
-from rendezvousd.core.work import Reached, Work
+from rendezvousd.core.work import Reached
 from rendezvousd.engine.timeline import Timeline
 from rendezvousd.rpc import convert as of_daemon
 from rendezvousd.rpc import replies
@@ -18,6 +18,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim
 from tests.node.unit.agent.rescuing_node import armed, breaks, says, writing
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -32,7 +33,7 @@ def after_round(*rescued, **more):
     nodes = sim.run("a", "b")
     first = sim.job
     for node, it in zip(nodes, rescued, strict=True):
-        node.rescue_wire, node.work = 2, Work(rescued=it, reached=Reached(1, True, 8), **more)
+        node.rescue_wire, node.work = 2, work_with(rescued=it, reached=Reached(1, True, 8), **more)
         sim.report(node)
     sim.restart()
     sim.exchange()
@@ -58,18 +59,18 @@ def test_history_the_events_the_page_and_a_round_that_goes_back_have_the_rescue(
     for job in (first, sim.job):
         timeline.follow(job, 0.0)
     assert [it.rescue for it in timeline.rounds.values()] == [text, ""]
-    a.work = Work(went_back=(8, 0))
+    a.work = work_with(went_back=(8, 0))
     sim.report(a)
-    assert sim.job.work.went_back.startswith(f"round 2 went back from step 8 to step 0; {text}")
+    assert sim.job.status.went_back.startswith(f"round 2 went back from step 8 to step 0; {text}")
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_going_back_has_the_reason_of_a_worker_on_any_node(order):
     sim, _, a, b = after_round(SAVED, Rescued())
-    a.work, b.work = Work(went_back=(8, 0)), Work(not_resumed="the rescue is damaged")
+    a.work, b.work = work_with(went_back=(8, 0)), work_with(not_resumed="the rescue is damaged")
     for node in (a, b)[::order]:
         sim.report(node)
-    assert sim.job.work.went_back == "round 2 went back from step 8 to step 0; the rescue is damaged"
+    assert sim.job.status.went_back == "round 2 went back from step 8 to step 0; the rescue is damaged"
 
 
 def test_what_a_node_knows_of_its_rescue_reaches_the_daemon():
@@ -77,7 +78,7 @@ def test_what_a_node_knows_of_its_rescue_reaches_the_daemon():
     says(sim, 0, "not resumed", text="it is another training")
     says(sim, 1, "saved", text="rank 1 has rescued step 8")
     work = of_daemon._work(of_node._work_pb(report(sim.agent).work))
-    assert (work.rescued, work.not_resumed) == (SAVED, "it is another training")
+    assert (work.for_rescue.rescued, work.for_status.not_resumed) == (SAVED, "it is another training")
 
 
 def test_a_node_reports_why_it_has_no_rescue_and_not_the_rescue_of_an_earlier_training():

@@ -156,7 +156,7 @@ def test_pauses_arrive_complete(step: int | None) -> None:
     stopped = StoppedPause(round=1, step=step, places=(2,), was_long=True, restarts=3, max_restarts=4, has_passed=True)
     sent = Pauses(longest=(LongestPause("upload", 400),), stopped=stopped)
     message = node._work_pb(Work(returned=Returned(pauses=sent)))
-    assert daemon._work(message).pauses == sent
+    assert daemon._work(message).for_failures.pauses == sent
     assert node._job_work(pb.JobWork(pauses=message.pauses)).pauses == sent
 
 
@@ -164,12 +164,14 @@ def test_pauses_arrive_complete(step: int | None) -> None:
 def test_a_rescue_arrives_complete(state: RescueState) -> None:
     sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8", is_local=True)
     assert pb.Rescue.State.Name(state) == state.name
-    assert daemon._work(node._work_pb(Work(rescuing=Rescuing(rescue=sent)))).rescue == sent
+    assert daemon._work(node._work_pb(Work(rescuing=Rescuing(rescue=sent)))).for_rescue.rescue == sent
 
 
 @pytest.mark.parametrize("state", [-1, 6, 2**31 - 1])
 def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
-    found = daemon._work(pb.Work(rescue=pb.Rescue(state=state, step=2**64 - 1, text="a\n\x1b[2J" * 10**5))).rescue
+    found = daemon._work(
+        pb.Work(rescue=pb.Rescue(state=state, step=2**64 - 1, text="a\n\x1b[2J" * 10**5))
+    ).for_rescue.rescue
     assert (found.state, found.step) == (RescueState.NONE, daemon.NUMBER_MAX)
     assert found.text.isprintable()
     assert len(found.text.encode()) < 2 * daemon.RESCUE_BYTES

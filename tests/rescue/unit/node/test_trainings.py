@@ -24,7 +24,6 @@ from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
 from rendezvousd.core.rescue import trainings
-from rendezvousd.core.work import Work
 from rendezvousd.rpc import convert as of_daemon
 from rendezvousd.rpc import replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -32,6 +31,7 @@ from tests.daemon.unit.core.stories import Unchecked, take_over
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim
 from tests.support.examples import options
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -52,13 +52,13 @@ def test_trainings_outlive_their_nodes_and_their_daemon_and_reach_all_nodes():
             returned=model.Returned(trainings=(training,)), rescuing=model.Rescuing(lineage="x", continues=True)
         )
         node.work = of_daemon._work(of_node._work_pb(sent))
-        assert node.work == Work(trainings=(training,), lineage="x", continues=True)
+        assert node.work == work_with(trainings=(training,), lineage="x", continues=True)
         sim.report(node)
         sim.kill(node)
     sim.checker = Unchecked()
     take_over(sim)
     replies.add_work(message := pb.DesiredState(), sim.job)
-    assert (of_node._job_work(message.work).trainings, sim.job.lineage) == ((A, B), "x")
+    assert (of_node._job_work(message.work).trainings, sim.job.rescue.lineage) == ((A, B), "x")
 
 
 @pytest.mark.parametrize(
@@ -72,8 +72,8 @@ def test_trainings_outlive_their_nodes_and_their_daemon_and_reach_all_nodes():
     ],
 )
 def test_trainings_pass_to_the_next_job_of_the_lineage(outcome, lineage, continues, found):
-    old = SimpleNamespace(trainings=(A,), lineage="x", ending=SimpleNamespace(outcome=outcome))
-    assert trainings.inherited(old, SimpleNamespace(work=Work(lineage=lineage, continues=continues))) == found
+    old = SimpleNamespace(rescue=SimpleNamespace(trainings=(A,), lineage="x"), ending=SimpleNamespace(outcome=outcome))
+    assert trainings.inherited(old, SimpleNamespace(work=work_with(lineage=lineage, continues=continues))) == found
 
 
 def test_a_node_reports_what_its_daemon_lacks():

@@ -7,8 +7,8 @@ import pytest
 from rendezvousd.common.vitals import RankSpeed, Vitals
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.status.oddities import oddities
-from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -46,7 +46,7 @@ def test_a_rank_that_stays_slow_makes_its_node_odd():
         assert oddities(sim.job) == {}
         for rank, node in enumerate(nodes):
             speed = RankSpeed(rank=rank, window=window, own=0.9 if rank == 1 else 0.3)
-            node.work = Work(vitals=Vitals(speeds=(speed,)))
+            node.work = work_with(vitals=Vitals(speeds=(speed,)))
         sim.exchange(1)
     assert oddities(sim.job) == {nodes[1].uid: "rank 1 is slow"}
 
@@ -56,7 +56,7 @@ def test_equal_nodes_and_those_without_a_description_get_no_alert():
     join(sim, "old", {})
     join(sim, "b")
     join(sim, "c")
-    assert (len(sim.roster()), sim.job.vitals.alerts) == (3, ())
+    assert (len(sim.roster()), sim.job.diagnosis.alerts) == (3, ())
 
 
 def test_the_alert_is_not_repeated_and_ends_with_the_difference():
@@ -66,7 +66,7 @@ def test_the_alert_is_not_repeated_and_ends_with_the_difference():
     odd.description = frozenset()  # only reports with an offer have one
     sim.restart()
     sim.exchange()
-    assert (sim.round.number, len(sim.job.vitals.alerts), len(texts(sim))) == (2, 1, 1)
+    assert (sim.round.number, len(sim.job.diagnosis.alerts), len(texts(sim))) == (2, 1, 1)
     odd.description = frozenset(USUAL.items())
     sim.restart()
     sim.exchange()

@@ -37,7 +37,7 @@ def go_on(sim):
 
 
 def kinds(sim):
-    return [alert.kind for alert in sim.job.vitals.alerts]
+    return [alert.kind for alert in sim.job.diagnosis.alerts]
 
 
 def test_idle_job_stall_of_all_nodes_is_named_once_by_line_and_breaks_nothing():
@@ -52,7 +52,7 @@ def test_idle_job_stall_of_all_nodes_is_named_once_by_line_and_breaks_nothing():
     ]
     go_on(sim)
     assert kinds(sim) == [STALL, STALL_OVER]
-    assert sim.job.vitals.alerts[-1].text == "the job goes on after a stall of 4 min"
+    assert sim.job.diagnosis.alerts[-1].text == "the job goes on after a stall of 4 min"
     assert (alerts.standing(sim.job), sim.job.running.number, sim.job.watermark.restarts_used) == ([], 1, 0)
 
 
@@ -80,7 +80,8 @@ def test_idle_job_stall_without_stacks_names_what_is_known():
     members(sim)[1].does = {"no_stack": "no py-spy", "process_state": "T"}
     stall(sim, members(sim))
     assert (
-        "rank 1 on b at an unknown place (no py-spy), stopped by a signal; ranks 0, 2" in sim.job.vitals.alerts[0].text
+        "rank 1 on b at an unknown place (no py-spy), stopped by a signal; ranks 0, 2"
+        in sim.job.diagnosis.alerts[0].text
     )
 
 
@@ -105,7 +106,7 @@ def test_idle_job_ranks_at_one_line_of_the_script_get_the_frames_in_which_they_d
         node.does = {"stack": (WAITS["stack"][0], *outer)}
     members(sim)[1].does = {"stack": (*reads, *outer)}
     stall(sim, members(sim))
-    assert sim.job.vitals.alerts[0].text.split(": ", 1)[1].split("; ")[:2] == [
+    assert sim.job.diagnosis.alerts[0].text.split(": ", 1)[1].split("; ")[:2] == [
         "rank 1 on b at <module> (train.py:2) > batch (lib.py:6) > read (io.py:4)",
         "ranks 0, 2 on a, c at <module> (train.py:2) > all_reduce (distributed_c10d.py:1)",
     ]
@@ -136,4 +137,4 @@ def test_idle_job_stall_in_the_first_collective_points_to_the_self_test(has_step
     if all_wait:
         members(sim)[2].does = WAITS
     stall(sim, members(sim), has_steps=has_steps)
-    assert ("rdzvrun --self-test" in sim.job.vitals.alerts[0].text) == (all_wait and not has_steps)
+    assert ("rdzvrun --self-test" in sim.job.diagnosis.alerts[0].text) == (all_wait and not has_steps)

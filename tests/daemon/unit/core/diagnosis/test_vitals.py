@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
 from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 from rendezvousd.core.diagnosis import alerts
-from rendezvousd.core.diagnosis.state import JobVitals
+from rendezvousd.core.diagnosis.state import JobDiagnosis
 from rendezvousd.core.diagnosis.stragglers import straggler
 from rendezvousd.core.status.history import what_happened
-from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim, failure
 from tests.support.vitals import let_go, measures, members, refuse, sums, window
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -29,7 +29,7 @@ def running(names="abc", spare=False):
 
 
 def texts(sim):
-    return [it.text for it in sim.job.vitals.alerts]
+    return [it.text for it in sim.job.diagnosis.alerts]
 
 
 def standing(sim):
@@ -40,7 +40,7 @@ def test_alert_equal_ones_are_one_event_and_a_crowd_is_cut():
     sim = running("abcde")
     before = sim.job
     for node in members(sim) * 2:
-        node.work = Work(alerts=(Alert("job-size", "too small"), Alert("loader", node.name, 1)))
+        node.work = work_with(alerts=(Alert("job-size", "too small"), Alert("loader", node.name, 1)))
         sim.report(node)
     events = [(it.alert, it.text) for it in what_happened(before, sim.job, [])]
     assert events == [("job-size", "too small"), *(("loader", it) for it in "abc")]
@@ -49,7 +49,7 @@ def test_alert_equal_ones_are_one_event_and_a_crowd_is_cut():
 def test_the_alert_about_steps_at_risk_stands_while_its_node_reports_it():
     sim = running()
     node = members(sim)[0]
-    node.work = Work(alerts=(Alert("at-risk", "many steps", 1),))
+    node.work = work_with(alerts=(Alert("at-risk", "many steps", 1),))
     sim.report(node)
     for applies in (True, False, True):
         measures(sim, node, is_at_risk=applies)
@@ -138,7 +138,7 @@ def test_retry_that_passes_confirms_a_verdict_only_beyond_chance(origins, bad):
         sim.wait(60)
         refuse(sim, 100 * number, {rank})
         sums(sim, 100 * number + 1, *[1] * 8)
-    assert [case.verdict.node_name for case in sim.job.hosts.cases if case.verdict.is_confirmed] == bad
+    assert [case.verdict.node_name for case in sim.job.failures.hosts.cases if case.verdict.is_confirmed] == bad
 
 
 def test_retry_on_a_spare_blames_the_node_only_if_it_passes():
@@ -154,7 +154,7 @@ def test_retry_on_a_spare_blames_the_node_only_if_it_passes():
 def test_retry_is_not_begun_again_by_a_new_leader(step, ends):
     sim = running(spare=True)
     refuse(sim, 7, {1})
-    sim.job_or_none = replace(sim.job, vitals=JobVitals())
+    sim.job_or_none = replace(sim.job, diagnosis=JobDiagnosis())
     refuse(sim, step, {1})
     assert (sim.job.ending is not None) == ends
 
@@ -172,12 +172,12 @@ def test_retry_that_a_worker_leaves_to_its_script_blames_no_node(goes_on_with_it
     sim = running()
     refuse(sim, 7, {1})
     node = members(sim)[0]
-    node.work = Work(alerts=(Alert("gradients", "the script gets them", 2),))
+    node.work = work_with(alerts=(Alert("gradients", "the script gets them", 2),))
     sim.report(node)
     sums(sim, 100, 1, 1, 1)
     if goes_on_with_it:
         refuse(sim, 7)
-    assert (sim.job.hosts.faults, standing(sim)) == ((), ["gradients"])
+    assert (sim.job.failures.hosts.faults, standing(sim)) == ((), ["gradients"])
     assert (sim.job.ending and sim.job.ending.exit_code) == (94 if goes_on_with_it else None)
 
 
@@ -186,7 +186,7 @@ def test_retry_after_unsaved_steps_finds_the_step_and_the_origin_of_the_same_fau
     sim = running(spare=spare)
     refuse(sim, 90, ())
     node = members(sim)[0]
-    node.work = Work(alerts=(Alert("gradients", "the script gets them", 2),))
+    node.work = work_with(alerts=(Alert("gradients", "the script gets them", 2),))
     sim.report(node)
     refuse(sim, 7, {1})
     assert "step 7 has gradients that are not finite from rank 1 on b, in attempt 2 too" in texts(sim)[-1]
@@ -271,7 +271,7 @@ def test_slow_rank_is_named_and_a_swap_needs_a_slow_device(slow, why, roster):
     sim = running(spare=True)
     for expected in [], [f"rank 1 on b is slow: {why}"]:
         window(sim, **slow)
-        assert (texts(sim), sim.job.work.change) == (expected, None)
+        assert (texts(sim), sim.job.scaling.change) == (expected, None)
     window(sim, **slow)
     let_go(sim)
     assert (sim.roster(), sim.job.watermark.restarts_used) == (list(roster), 0)
@@ -281,11 +281,11 @@ def test_slow_rank_is_named_and_a_swap_needs_a_slow_device(slow, why, roster):
 def test_bad_host_is_one_whose_probe_stays_slow_also_without_a_spare(probe_ns, expected):
     sim = running()
     for _ in range(3):
-        assert not sim.job.hosts.cases
+        assert not sim.job.failures.hosts.cases
         window(sim, own=1.0, on_gpu=True, probe_ns=probe_ns)
-    found = [case.verdict for case in sim.job.hosts.cases]
+    found = [case.verdict for case in sim.job.failures.hosts.cases]
     assert [(host.machine, host.evidence, host.is_confirmed, host.may_exit) for host in found] == expected
-    assert (sim.roster(), sim.job.work.change) == (list("abc"), None)
+    assert (sim.roster(), sim.job.scaling.change) == (list("abc"), None)
 
 
 def test_swap_needs_a_sound_spare():

@@ -66,7 +66,7 @@ def test_a_failed_set_up_uses_one_restart_and_breaks_no_round() -> None:
     b.work = Work(late_seat=LateSeat(failure="it hangs", exit_code=3, restarts_used=1))
     sim.exchange()
     assert sim.job.watermark.restarts_used == 2
-    assert [it.text for it in sim.job.vitals.alerts] == ["the set-up on b has failed: it hangs; restart 2/2"]
+    assert [it.text for it in sim.job.diagnosis.alerts] == ["the set-up on b has failed: it hangs; restart 2/2"]
     b.work = Work(late_seat=LateSeat(failure="it hangs", exit_code=3, restarts_used=2))
     sim.report(b)
     assert (sim.desired_state(b).exit_code, sim.roster(), sim.round.number) == (3, ["a", "c"], 2)

@@ -36,7 +36,7 @@ def adopted(data):
 
 
 def standings(job):
-    verdicts = (case.verdict for case in job.hosts.cases)
+    verdicts = (case.verdict for case in job.failures.hosts.cases)
     return {verdict.machine: (verdict.evidence, verdict.is_confirmed, verdict.may_exit) for verdict in verdicts}
 
 
@@ -64,28 +64,32 @@ def test_many_faults_displace_no_verdict_and_fit_into_the_memo():
     job = bad_hosts.add(JOB, Host("slow"), Kind.SLOW, "probe", 0.0)
     for number in range(200):
         job = bad_hosts.add(job, Host("n" * 253, f"{number // 2:0253}"), Kind.ERROR, "€" * 9000, 0.0)
-    assert standings(adopted(memo.to_memo(Streak(), job.hosts)))["slow"] == ("slow", True, False)
+    assert standings(adopted(memo.to_memo(Streak(), job.failures.hosts)))["slow"] == ("slow", True, False)
 
 
 @pytest.mark.smoke
 def test_a_memo_with_extreme_numbers_is_bounded_too():
     fault = Fault(host=Host("a"), kind=Kind.CRASH, round=1, share=0.5, follows_progress=True)
     faults = tuple(replace(fault, others=(300 - number) << 50) for number in range(300))
-    assert len(adopted(memo.to_memo(Streak(), Ledger(faults=faults))).hosts.faults) == HOST_FAULTS_MAX
+    assert len(adopted(memo.to_memo(Streak(), Ledger(faults=faults))).failures.hosts.faults) == HOST_FAULTS_MAX
 
 
 @pytest.mark.smoke
 def test_the_next_daemon_has_the_same_ledger_and_repeats_no_alert():
     job = with_each_kind()
-    later = adopted(memo.to_memo(Streak(), job.hosts))
-    assert (later.hosts.faults, standings(later), later.vitals.alerts) == (job.hosts.faults, standings(job), ())
+    later = adopted(memo.to_memo(Streak(), job.failures.hosts))
+    assert (later.failures.hosts.faults, standings(later), later.diagnosis.alerts) == (
+        job.failures.hosts.faults,
+        standings(job),
+        (),
+    )
 
 
 def test_the_last_release_reads_the_memo_and_passes_each_standing_on(tmp_path):
     job = with_each_kind()
     passed = subprocess.check_output(
         [sys.executable, "-c", PASS_ON],
-        input=memo.to_memo(Streak(round=7), replace(job.hosts, cleared=("gpu-7",))),
+        input=memo.to_memo(Streak(round=7), replace(job.failures.hosts, cleared=("gpu-7",))),
         env=os.environ | releases.check_out(releases.LAST, tmp_path),
         cwd=tmp_path,
     )

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from rdzv.api.secondary import looks_like_victim
 from rendezvousd.common.vitals import NETWORK, Alert
 from rendezvousd.core.failures import peers
-from rendezvousd.core.work import Reached, Work
+from rendezvousd.core.work import Reached
 from tests.support.job_sim import JobSim, failure
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -80,15 +81,19 @@ def test_a_connection_that_times_out_is_trouble_of_the_network_on_the_path_of_it
     assert not looks_like_victim("ConnectionError: s3.example.com: Connection timed out")
     sim = broken("2:3", text=TIMED_OUT)
     assert sim.round.cause.text.endswith("exited with code 1 after an error of the network (Connection timed out)")
-    assert sim.job.peer_check.library == "gloo"
+    assert sim.job.failures.peer_check.library == "gloo"
     reply(sim, "ac", "bc")
     assert sim.job.last_cause.text.endswith("node b cannot reach c on the network path of gloo")
-    assert (sim.roster(), sim.job.watermark.restarts_used, sim.job.peer_check.library) == (["a", "b"], 0, "gloo")
+    assert (sim.roster(), sim.job.watermark.restarts_used, sim.job.failures.peer_check.library) == (
+        ["a", "b"],
+        0,
+        "gloo",
+    )
 
 
 @pytest.mark.parametrize("alerts", [(), (Alert(NETWORK, "the network loses large packets", 1),)])
 def test_a_node_that_is_held_up_counts_as_unreachable_only_if_the_path_is_known_to_fail(alerts):
-    sim = broken("2:3", text=TIMED_OUT, work=Work(alerts=alerts), max_restarts=1)
+    sim = broken("2:3", text=TIMED_OUT, work=work_with(alerts=alerts), max_restarts=1)
     reply(sim, silent="c")
     sim.deliver(replace(sim.nodes[2].state(sim.now), offer=None))
     sim.wait(peers.CHECK_S)
@@ -96,8 +101,8 @@ def test_a_node_that_is_held_up_counts_as_unreachable_only_if_the_path_is_known_
 
 
 def test_the_path_of_workers_that_have_made_steps_is_not_doubted():
-    sim = broken("2:3", text=TIMED_OUT, work=Work(reached=Reached(1, True, 5)))
-    assert (len(sim.job.peer_check.members), sim.job.peer_check.library) == (3, "")
+    sim = broken("2:3", text=TIMED_OUT, work=work_with(reached=Reached(1, True, 5)))
+    assert (len(sim.job.failures.peer_check.members), sim.job.failures.peer_check.library) == (3, "")
 
 
 def test_a_workers_own_failure_does_not_wait_for_a_check():

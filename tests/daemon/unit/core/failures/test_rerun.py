@@ -73,7 +73,7 @@ def test_only_the_same_command_continues_a_job_and_it_receives_the_age(change):
     sim, a = running("a", nnodes="1")
     old = sim.job.uid
     take_over(sim)
-    sim.job_or_none = replace(sim.job, age_s=3 * 3600.0)
+    sim.job_or_none = replace(sim.job, status=replace(sim.job.status, age_s=3 * 3600.0))
     sim.kill(a)
     sim.report(*sim.start("a", command=replace(TRAIN, **change)))
     assert ["another script or other arguments" in why for why in sim.outside.values()] == [True] * len(change)

@@ -34,7 +34,7 @@ def test_own_jobs_admit_their_user_root_and_other_hosts(name, joins):
     (node,) = sim.start(name)
     sim.report(node)
     assert (node.uid in sim.job.nodes, node.refused) == (joins, not joins)
-    assert [Caller(uid).owns(sim.job.users) for uid in (ALICE, BOB, None)] == [True, False, False]
+    assert [Caller(uid).owns(sim.job.identity.users) for uid in (ALICE, BOB, None)] == [True, False, False]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -44,7 +44,7 @@ def test_own_jobs_keep_their_nodes_whichever_returns_first_to_a_restarted_daemon
     first, second = (with_user_of(node.state(sim.now)) for node in nodes[::order])
     job = step(found("run", first, uid="new", seed="", now=0.0, remembers=False), NodeReported(first), 0.0)
     assert instance(job, second, 0.0) is Instance.THIS
-    assert set(step(job, NodeReported(second), 0.0).users) == {ALICE, ROOT}
+    assert set(step(job, NodeReported(second), 0.0).identity.users) == {ALICE, ROOT}
 
 
 def test_own_jobs_leave_their_run_id_to_another_user_when_they_have_ended():
@@ -55,7 +55,7 @@ def test_own_jobs_leave_their_run_id_to_another_user_when_they_have_ended():
     sim.exchange(3)
     sim.wait(sim.spec.timing.lease_s)
     sim.join(str(BOB), age_s=3600.0)  # a launcher of the owner would get the outcome
-    assert (sim.job.uid != first, sim.job.users, sim.job.ending) == (True, (BOB,), None)
+    assert (sim.job.uid != first, sim.job.identity.users, sim.job.ending) == (True, (BOB,), None)
 
 
 def test_a_named_job_needs_its_run_id_and_does_not_reveal_it():

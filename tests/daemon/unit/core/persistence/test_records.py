@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import string
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -25,12 +26,12 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.services import Need
 from rendezvousd.core.diagnosis.ring import Ring
-from rendezvousd.core.diagnosis.state import JobVitals
+from rendezvousd.core.diagnosis.state import JobDiagnosis
 from rendezvousd.core.events import NodeLost, NodeReported
 from rendezvousd.core.failures.ledger import Ledger
-from rendezvousd.core.failures.silence_wait import Silence
-from rendezvousd.core.failures.state import PeerCheck
+from rendezvousd.core.failures.state import JobFailures
 from rendezvousd.core.identity.founding import found
+from rendezvousd.core.identity.state import JobIdentity
 from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step
 from rendezvousd.core.membership.cause import LONG_AGO_S, Cause, CauseKind
@@ -67,10 +68,11 @@ from rendezvousd.core.persistence.record_reader import LATER_S, load
 from rendezvousd.core.persistence.record_writer import PART_BYTES, PER_PART, Record, dump
 from rendezvousd.core.persistence.records import RecordError, find_unknown
 from rendezvousd.core.rescue.pairing import Pairing
+from rendezvousd.core.rescue.state import JobRescue
 from rendezvousd.core.round import HangCheck, Round, StopPlan
-from rendezvousd.core.scaling.state import GrowthBackoff
+from rendezvousd.core.scaling.state import GrowthBackoff, JobScaling
 from rendezvousd.core.settings import Timing
-from rendezvousd.core.work import JobWork
+from rendezvousd.core.status.state import JobStatus
 from tests.support.job_sim import JobSim, failure
 from tests.support.slow import HUNT
 
@@ -90,19 +92,18 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Domains": st.just(Domains()),
     "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
-    "JobVitals": st.just(JobVitals()),
-    "tuple[Loss, ...]": st.just(()),
+    "JobDiagnosis": st.just(JobDiagnosis()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
-    "Silence": st.just(Silence()),
     "Entry": st.just(NO_ENTRY),
     "Census": st.just(Census()),
     "frozenset[Version]": st.just(frozenset()),
     "frozenset[tuple[str, str, str]]": st.just(frozenset()),
     "Pairing": st.just(Pairing()),
     "Ring": st.just(Ring()),
-    "JobWork": st.just(JobWork()),
-    "PeerCheck": st.just(PeerCheck()),
+    "JobRescue": st.builds(JobRescue, trainings=st.lists(TEXT, max_size=2).map(tuple), lineage=TEXT),
+    "JobStatus": st.builds(JobStatus, age_s=INSTANTS),
+    "JobFailures": st.builds(JobFailures, apart_at=st.none() | INSTANTS),
     "tuple[Command, ...]": st.just(()),
     "tuple[str, ...]": st.lists(TEXT, max_size=2).map(tuple),
     "tuple[int, ...]": st.lists(st.integers(0, 2**32 - 1), max_size=2).map(tuple),
@@ -122,9 +123,14 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
 }
 
 
+def without_markers(hint: str) -> str:
+    marked = re.fullmatch(r"(?:InRecord|InHistory|OnNodes|Derived|Transient)\[(.*)\]", hint)
+    return without_markers(marked[1]) if marked else hint
+
+
 def every(kind: type[T], **given: st.SearchStrategy[Any]) -> st.SearchStrategy[T]:
     """Return a strategy for this type in which fields with a default vary too, so that the tests miss none."""
-    hints = kind.__annotations__
+    hints = {name: without_markers(hint) for name, hint in kind.__annotations__.items()}
     fields = {name: given[name] if name in given else BY_TYPE[hints[name]] for name in hints}
     return st.fixed_dictionaries(fields).map(lambda values: kind(**values))
 
@@ -161,11 +167,14 @@ JOBS = every(
     round=st.none(),
     last_cause=st.none() | CAUSES,
     watermark=every(JobWatermark),
-    backoff=every(GrowthBackoff),
+    identity=every(JobIdentity),
+    scaling=st.builds(JobScaling, backoff=every(GrowthBackoff)),
+    started_nodes=st.just(0),
+    node_counts=st.just(()),
+    retry_at=st.none(),
     ending=st.none() | every(Ending, cause=st.none() | CAUSES),
     recovering=st.none() | every(Recovery, reports=st.just(Map())),
     unreachable_waits=st.dictionaries(UIDS.map(NodeUid), every(UnreachableWait), max_size=3).map(Map),
-    hosts=st.just(Ledger()),
     counts=st.just(NodeCounts()),
     lineup=st.just(PLAIN) | every(Lineup, needs=st.lists(every(Need), max_size=2).map(tuple)),
     parts=st.just(Map()),
@@ -231,6 +240,7 @@ def as_stored(job: Job) -> Job:
         ending = replace(
             ending, at=NOW, timed=False, silent_s=0.0, ran=(), cause=ending.cause and replace(ending.cause, at=NOW)
         )
+    # test_ledger.py has the ledger's part of a record.
     facts = replace(
         job,
         began_at=NOW,
@@ -244,20 +254,22 @@ def as_stored(job: Job) -> Job:
         unreachable_waits=Map(
             (uid, replace(wait, until_at=NOW + wait.bound_s)) for uid, wait in job.unreachable_waits.items()
         ),
-        backoff=replace(job.backoff, admitted_at=None if job.backoff.admitted_at is None else NOW),
-        hosts=Ledger(at=NOW),  # test_ledger.py has its part of a record
         enough_at=None,
         short_at=None,
-        apart_at=None if job.apart_at is None else NOW,
         waiting_at=None,
         lost_at=None if job.lost_at is None else NOW,
         hold_until_at=NOW + timing.recovery_s if job.lost_at is not None and job.nodes else None,
         provisional_until_at=0.0,
         expects_until_at=0.0,
         notice="",
-        command=None,
         commands=tuple(replace(it, step="", own_run_id="") for it in job.commands),
-        age_s=0.0,
+        scaling=replace(
+            job.scaling,
+            backoff=replace(job.scaling.backoff, admitted_at=None if job.scaling.backoff.admitted_at is None else NOW),
+        ),
+        failures=replace(job.failures, hosts=Ledger(at=NOW), apart_at=None if job.failures.apart_at is None else NOW),
+        identity=replace(job.identity, command=None),
+        status=replace(job.status, age_s=0.0),
     )
     nodes = {}
     for uid, node in job.nodes.items():

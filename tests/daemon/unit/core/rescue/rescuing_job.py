@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from rendezvousd.common.model import Rescue, RescueState
 from rendezvousd.core.rescue import rescue
-from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 NONE, ARMED, HOLDS, WRITES, SAVED, FAILED = RescueState
 
 
 def reports(sim, node, state, step=0, text="", busy="", **more):
-    node.work = Work(rescue=Rescue(state=state, step=step, text=text, **more), busy=busy)
+    node.work = work_with(rescue=Rescue(state=state, step=step, text=text, **more), busy=busy)
     sim.report(node)
 
 

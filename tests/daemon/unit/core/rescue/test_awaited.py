@@ -6,6 +6,7 @@ from rendezvousd.common.verdicts import Recap, error_of
 from rendezvousd.core.rescue import shards
 from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim, failure
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -22,7 +23,7 @@ def sharded(nnodes, names="ab", **recap):
     sim = JobSim(nnodes, max_restarts=3)
     nodes = sim.run(*names)
     for node in nodes:
-        node.work = Work(has_shards=True, recap=Recap(**recap))
+        node.work = work_with(has_shards=True, recap=Recap(**recap))
         sim.report(node)
     return sim, *nodes
 
@@ -83,7 +84,7 @@ def test_all_write_from_the_notice_on_if_no_next_round_can_form(nnodes, spares, 
 def test_fixed_shards_of_an_earlier_job_delay_round_1_if_their_size_is_allowed(nodes, waited_s):
     sim = JobSim("1:4")
     (first,) = sim.start("a")
-    first.work = Work(snapshot_nodes=nodes)
+    first.work = work_with(snapshot_nodes=nodes)
     sim.report(first)
     sim.wait(waited_s - 1)
     assert sim.roster() == []

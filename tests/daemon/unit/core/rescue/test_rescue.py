@@ -58,7 +58,7 @@ def test_rescue_the_next_round_waits_for_the_write_and_shows_its_progress():
     assert (sim.round.number, sim.job.counts.members) == (1, 2)
     assert f"on b, {GROWS}" in sim.explanation
     reports(sim, b, SAVED, text="rank 1 has rescued step 8")
-    assert (sim.job.work.rescue.saved, sim.job.work.rescue.outcome) == (True, "on b, rank 1 has rescued step 8")
+    assert (sim.job.rescue.plan.saved, sim.job.rescue.plan.outcome) == (True, "on b, rank 1 has rescued step 8")
     stops(sim, a)
     assert (sim.round.number, sim.roster()) == (2, ["a", "b"])
 
@@ -77,7 +77,7 @@ def test_rescue_the_choice_is_repeated_if_the_writer_is_left_with_an_earlier_ste
     reports(sim, nodes[0], WRITES)
     before = urgent(sim.job)
     reports(sim, nodes[0], HOLDS, 7)
-    assert (writer(sim), sim.job.work.rescue.step) == (nodes[chosen].uid, step)
+    assert (writer(sim), sim.job.rescue.plan.step) == (nodes[chosen].uid, step)
     assert urgent(sim.job) != before
 
 
@@ -85,22 +85,22 @@ def test_rescue_the_last_writer_may_write_an_earlier_step():
     sim, a, b, c, _ = holding(8, 8, 8, 8)
     for node in (a, b, c):
         reports(sim, node, HOLDS, 7)
-    assert (writer(sim), sim.job.work.rescue.step, sim.job.work.rescue.outcome) == (c.uid, 0, "")
+    assert (writer(sim), sim.job.rescue.plan.step, sim.job.rescue.plan.outcome) == (c.uid, 0, "")
 
 
 def test_rescue_no_node_takes_over_a_state_that_was_refused():
     sim, _, b = holding(7, 8)
     reports(sim, b, FAILED, text="it is not finite")
-    assert (sim.job.work.rescue.saved, sim.job.work.rescue.outcome) == (False, "on b, it is not finite")
+    assert (sim.job.rescue.plan.saved, sim.job.rescue.plan.outcome) == (False, "on b, it is not finite")
 
 
 @pytest.mark.parametrize(("steps", "outcome"), [((8, 8), "on b, it is read-only"), ((8,) * 4, "3 nodes have not")])
 def test_rescue_the_next_node_tries_if_one_cannot_write(steps, outcome):
     sim, *nodes = holding(*steps)
     for node in nodes[:3]:
-        assert (writer(sim), sim.job.work.rescue.outcome) == (node.uid, "")
+        assert (writer(sim), sim.job.rescue.plan.outcome) == (node.uid, "")
         reports(sim, node, FAILED, text="it is read-only", is_local=True)
-    assert outcome in sim.job.work.rescue.outcome
+    assert outcome in sim.job.rescue.plan.outcome
 
 
 def test_rescue_only_three_nodes_try():
@@ -110,7 +110,7 @@ def test_rescue_only_three_nodes_try():
         reports(sim, node, WRITES)
         reports(sim, node, NONE)
     assert not writer(sim)
-    assert "3 nodes have not finished" in sim.job.work.rescue.outcome
+    assert "3 nodes have not finished" in sim.job.rescue.plan.outcome
 
 
 def test_rescue_a_node_that_is_named_twice_counts_once():

@@ -10,6 +10,7 @@ from rendezvousd.core.events import OptionsChanged
 from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.core.work import Work
 from tests.support.job_sim import JobSim
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -19,7 +20,7 @@ def saved(interval_s, path="last.pt", mark=100):
 
 
 def answers(sim, node, checkpoints=NO_CHECKPOINTS, **unsaved):
-    node.work = Work(answers=True, checkpoints=checkpoints, unsaved=Unsaved(stop_s=30, **unsaved))
+    node.work = work_with(answers=True, checkpoints=checkpoints, unsaved=Unsaved(stop_s=30, **unsaved))
     sim.report(node)
 
 

@@ -12,8 +12,9 @@ from rendezvousd.core.scaling.resize import ANSWER_S
 from rendezvousd.core.status.explain import explain_spare
 from rendezvousd.core.status.going_back import went_back
 from rendezvousd.core.status.history import JobEventKind, what_happened
-from rendezvousd.core.work import Reached, Work
+from rendezvousd.core.work import Reached
 from tests.support.job_sim import JobSim, failure
+from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
 
@@ -21,7 +22,7 @@ SAVES = "rank 1 is in the phase 'checkpoint'"
 
 
 def reports(sim, node, **work):
-    node.work = Work(**work)
+    node.work = work_with(**work)
     sim.report(node)
 
 
@@ -56,7 +57,7 @@ def test_busy_workers_a_change_of_size_waits_and_names_the_worker(change, roster
     assert sim.round.cause.kind is (CauseKind.GROWTH if change is grow else CauseKind.OPERATOR)
     sim.exchange()
     assert sim.roster() == roster
-    assert sim.job.backoff.waited_s == 0, "this wait does not delay the next growth"
+    assert sim.job.scaling.backoff.waited_s == 0, "this wait does not delay the next growth"
 
 
 def test_busy_workers_a_node_that_does_not_answer_is_not_waited_for():
@@ -83,7 +84,7 @@ def test_busy_workers_a_change_is_withdrawn_with_its_reason_and_applied_after_a_
     (c,) = sim.join("c")
     reports(sim, b, answers=True, busy=SAVES)
     sim.kill(c)
-    assert (sim.job.work.change, sim.roster()) == (None, ["a", "b"])
+    assert (sim.job.scaling.change, sim.roster()) == (None, ["a", "b"])
     shrink(sim)
     b.fail(sim.now, failure(rank=1))
     sim.exchange()
@@ -125,13 +126,13 @@ def test_going_back_is_reported_once_with_both_steps_and_the_cause():
 def test_going_back_counts_from_the_last_round_with_steps():
     sim, a, b = running()
     sim.apply(NodeLost(uid=a.uid, silent_s=0.0, why="", step=70))
-    assert sim.job.work.reached.step == 70
+    assert sim.job.status.reached.step == 70
     for reached, expected in ((Reached(1, True, 60), 60), (Reached(9, True, 1), 60)):
         reports(sim, b, reached=reached)
-        assert sim.job.work.reached.step == expected
+        assert sim.job.status.reached.step == expected
     sim.exchange()
     reports(sim, b, reached=Reached(2, True, 5))
-    assert sim.job.work.reached.step == 5
+    assert sim.job.status.reached.step == 5
 
 
 def keeps_batch(sim, *nodes, of, refuses=False, **work):
