@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from rendezvousd.app.job_notices import JobNotices
 from rendezvousd.common import aio
 from rendezvousd.common.memory_file import memory_file
-from rendezvousd.common.notices import LIMIT_S, Event, Queue, message
+from rendezvousd.common.notices import LIMIT_S, HookEvent, Queue, message
 from rendezvousd.common.redaction import secret_values, without_secrets
 from rendezvousd.common.text import one_line
 from rendezvousd.config.options import TOKEN_VARIABLE
@@ -43,7 +43,7 @@ class EventCommand:
         self._running = asyncio.Semaphore(RUNNING_MAX)
         self._is_closing = False
 
-    def put(self, run_id: str, event: Event) -> None:
+    def put(self, run_id: str, event: HookEvent) -> None:
         queue = self._queues.get(run_id, Queue()).put(event)
         if len(queue.waiting) > WAITING_MAX or (run_id not in self._queues and len(self._queues) >= JOBS_MAX):
             log.warning("--on-event is too slow, so the event %s is dropped", event.kind, extra={"run_id": run_id})

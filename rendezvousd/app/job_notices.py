@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from rendezvousd.common import notices
 from rendezvousd.common.hosts import Hosts
-from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, Event
+from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, HookEvent
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.common.vitals import BAD_NODE, Alert
 from rendezvousd.core.failures import recurring
@@ -26,16 +26,16 @@ HOLD_S = 600.0  # that the message about a suspect waits, if bad data may explai
 
 @dataclass(slots=True)
 class _Known:
-    seen: notices.Seen = field(default_factory=notices.Seen)
+    seen: notices.SeenEvents = field(default_factory=notices.SeenEvents)
     outage_began_s: float | None = None  # of the last outage that has had its message
     recorded: list[Recorded] = field(default_factory=list)  # since the last change
-    held: Event | None = None  # about such a suspect
+    held: HookEvent | None = None  # about such a suspect
 
 
 class JobNotices:
     """Follows one engine. The history shows what an earlier daemon has already sent."""
 
-    def __init__(self, engine: Engine, put: Callable[[str, Event], None]) -> None:
+    def __init__(self, engine: Engine, put: Callable[[str, HookEvent], None]) -> None:
         """`put` is called with a run id and its event."""
         self._engine = engine
         self._put = put
@@ -49,7 +49,7 @@ class JobNotices:
         if job_entry is not None and job_entry.job.uid == recorded.job_uid:
             self._of(job_entry.job, before_seq=recorded.seq).recorded.append(recorded)
         elif recorded.event.kind is JobEventKind.JOB_ENDED:  # a stored job whose nodes have not returned
-            self._put(recorded.run_id, Event(END, (recorded.event.text,)))
+            self._put(recorded.run_id, HookEvent(END, (recorded.event.text,)))
 
     def _of(self, job: Job, before_seq: float = math.inf) -> _Known:
         """Return what is known of a job. At first, these are the alerts that an earlier daemon has had."""
@@ -77,13 +77,13 @@ class JobNotices:
             else:
                 self._put(job.run_id, event)
 
-    def _release(self, run_id: str, known: _Known, event: Event | None) -> None:
+    def _release(self, run_id: str, known: _Known, event: HookEvent | None) -> None:
         """Send this event if it is still held."""
         if event is not None and event is known.held:
             known.held = None
             self._put(run_id, event)
 
-    def _find(self, job: Job, known: _Known) -> list[Event]:
+    def _find(self, job: Job, known: _Known) -> list[HookEvent]:
         happened = [recorded.event for recorded in known.recorded]
         known.recorded.clear()
         if job.ending is not None and not any(event.kind is JobEventKind.JOB_ENDED for event in happened):
@@ -98,7 +98,7 @@ class JobNotices:
         losses = (event for event in happened if event.kind is JobEventKind.ROUND_BROKE)
         # Without a name, the node has died while no daemon ran.
         events += (
-            Event(LOST_HOST, (loss.text,)) for loss in losses if loss.cause is CauseKind.NODE_LOST and not loss.node
+            HookEvent(LOST_HOST, (loss.text,)) for loss in losses if loss.cause is CauseKind.NODE_LOST and not loss.node
         )
         outage = job.failures.streak.outage
         if hosts.outage and outage is not None and outage.began_s != known.outage_began_s:
@@ -111,10 +111,10 @@ class JobNotices:
         return events + [_end(job, event.text) for event in happened if event.kind is JobEventKind.JOB_ENDED]
 
 
-def _end(job: Job, text: str) -> Event:
+def _end(job: Job, text: str) -> HookEvent:
     assert job.ending is not None
     cause = job.ending.cause
     if cause is not None and cause.kind is not CauseKind.WORKER_HUNG and cause.failure is not None:
         text = notices.with_exception(text, cause.failure.text)
     hint = how_to_continue(trainings.rescue_from(job)) if job.ending.exit_code else ""
-    return Event(END, (f"{text}. {hint}" if hint else text,), exit_code=job.ending.exit_code)
+    return HookEvent(END, (f"{text}. {hint}" if hint else text,), exit_code=job.ending.exit_code)

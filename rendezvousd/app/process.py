@@ -42,9 +42,9 @@ from rendezvousd.rpc import shared_port
 from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
 from rendezvousd.rpc.callers import BLIND, UNMAPPED, Callers, shows_all_users, shows_users
-from rendezvousd.rpc.daemon_info import About
+from rendezvousd.rpc.daemon_info import DaemonInfoService
 from rendezvousd.rpc.events import EventStreams
-from rendezvousd.rpc.health import Health
+from rendezvousd.rpc.health import HealthService
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
@@ -108,7 +108,7 @@ async def running(
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
     leader_gate = LeaderGate(Accounts(config.account_s))
-    health = Health()
+    health = HealthService()
     serves = asyncio.Event()
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, config.hosting, shares)
@@ -118,7 +118,7 @@ async def running(
     interceptors: list[Any] = [Admission(shares, permissions)]
     if metrics is not None:
         interceptors = [Admission(shares, permissions, metrics.count_refusal), CallTimes(metrics.rpc.observe)]
-    about = About(leader_gate, config.backend, config.hosting, shares.refused_nodes)
+    about = DaemonInfoService(leader_gate, config.backend, config.hosting, shares.refused_nodes)
     callers = None if tokens is not None or config.insecure else _callers(config)
     interceptors += [permissions] if permissions is not None else _without_tokens(config, callers, leader_gate)
     server = grpc.aio.server(interceptors=interceptors, options=server_options(config.limits, connections))

@@ -21,7 +21,7 @@ import rendezvousd
 from rendezvousd.common.extras import install_command
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.core.status.history import JobEventKind
-from rendezvousd.engine.history import Recovery
+from rendezvousd.engine.history import Downtime
 from rendezvousd.engine.leader_gate import LeaderGate
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def _provider(environ: Mapping[str, str]) -> TracerProvider | None:
     return provider
 
 
-def trace(tracer: Tracer, recovery: Recovery) -> None:
+def trace(tracer: Tracer, recovery: Downtime) -> None:
     """Send the trace of a recovery."""
     from opentelemetry.trace import set_span_in_context
 

@@ -22,7 +22,7 @@ class Shared:
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class LoadedJob:
     """A job that was loaded, and the revision of its record."""
 
     job: Job
@@ -48,7 +48,7 @@ class DurableBackend(Backend, Protocol):
 
     unreadable: dict[str, str]  # by run id: why `load` left the record unchanged, and how to repair it
 
-    async def load(self, now: float, overlap_s: float = 0.0) -> list[Stored]:
+    async def load(self, now: float, overlap_s: float = 0.0) -> list[LoadedJob]:
         """Return all jobs, their timers started at `now`. The earlier leader may believe for `overlap_s` that it still
         leads. Call it first."""
 

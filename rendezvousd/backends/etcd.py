@@ -25,7 +25,7 @@ from typing import Any, Protocol
 import msgspec
 
 from rendezvousd.backends import migrations
-from rendezvousd.backends.base import Stored
+from rendezvousd.backends.base import LoadedJob
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdCompacted
 from rendezvousd.core.errors import NotLeader
@@ -83,14 +83,14 @@ class EtcdBackend:
 
     # ---------------------------------------------------------------------------------------------------- read
 
-    async def load(self, now: float, overlap_s: float = 0.0) -> list[Stored]:
+    async def load(self, now: float, overlap_s: float = 0.0) -> list[LoadedJob]:
         """Return all jobs, their timers started at `now`, and remove the remains of failed writes. The earlier leader
         may believe for `overlap_s` that it still leads.
 
         Call it when this daemon leads, because then no other daemon can write. Records that cannot be read stay
         unchanged; see `unreadable`. Raises NotLeader.
         """
-        found: list[Stored] = []
+        found: list[LoadedJob] = []
         for base, values in (await self._client.persist(self._read_all)).items():
             revision, named = 0, {b"head"}
             if (head := values.get(b"head")) is not None:
@@ -134,7 +134,7 @@ class EtcdBackend:
 
     def _read(
         self, base: bytes, head: pb.KeyValue, values: Mapping[bytes, pb.KeyValue], now: float, overlap_s: float
-    ) -> tuple[Stored, set[bytes]]:
+    ) -> tuple[LoadedJob, set[bytes]]:
         """Return a job, and the names of the parts that it consists of."""
         try:
             line, job_head = _parse(head.value)
@@ -159,7 +159,7 @@ class EtcdBackend:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise records.RecordError(f"it is damaged: {type(error).__name__}: {error}") from error
         self._kept[job.run_id] = kept
-        return Stored(job, head.mod_revision), set(names.values())
+        return LoadedJob(job, head.mod_revision), set(names.values())
 
     # ---------------------------------------------------------------------------------------------------- write
 

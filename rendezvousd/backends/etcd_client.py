@@ -25,12 +25,12 @@ from rendezvousd.backends.etcd_errors import (
     EtcdCompacted,
     EtcdError,
     EtcdRefused,
+    EtcdTrouble,
     EtcdUnknown,
-    Trouble,
     classify,
     compacted,
 )
-from rendezvousd.backends.etcd_health import Health
+from rendezvousd.backends.etcd_health import EtcdHealth
 from rendezvousd.common.backoff import doubling
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
@@ -65,7 +65,7 @@ class EtcdClient:
         self._closed = False
         self._on_call = on_call
         self.revision = 0  # the newest that a read or a transaction has returned
-        self.health = Health(self._statuses)
+        self.health = EtcdHealth(self._statuses)
 
     async def close(self) -> None:
         """Close all connections. Calls and watches in progress, and later ones, end with EtcdClosed."""
@@ -178,7 +178,7 @@ class EtcdClient:
                 if response.compact_revision:
                     raise EtcdCompacted(response.compact_revision)
                 if response.canceled:
-                    raise EtcdRefused(Trouble.DENIED, response.cancel_reason or "the watch was cancelled")
+                    raise EtcdRefused(EtcdTrouble.DENIED, response.cancel_reason or "the watch was cancelled")
                 events.extend(response.events)
                 if not response.fragment:
                     yield events
@@ -238,7 +238,10 @@ class EtcdClient:
         if self._closed:
             return EtcdClosed()
         failure = classify(error.code(), error.details() or "")
-        member = isinstance(failure, EtcdUnknown) or failure.trouble in (Trouble.CHANGING_LEADER, Trouble.LEARNER)
+        member = isinstance(failure, EtcdUnknown) or failure.trouble in (
+            EtcdTrouble.CHANGING_LEADER,
+            EtcdTrouble.LEARNER,
+        )
         if member:
             endpoint.suspect()
         if member and self._endpoints[self._at] is endpoint:

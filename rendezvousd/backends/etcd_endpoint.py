@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 import grpc
 
-from rendezvousd.backends.etcd_errors import EtcdError, Trouble, classify, stale_token
+from rendezvousd.backends.etcd_errors import EtcdError, EtcdTrouble, classify, stale_token
 from rendezvousd.common import aio
 from rendezvousd.common.calls import serialize
 from rendezvousd.etcd_pb import etcd_pb2 as pb
@@ -131,7 +131,7 @@ class Endpoint:
         if not _is_denied(found):
             return found
         found = await self._status((_HAS_LEADER, ("token", self.token)) if self.token else (_HAS_LEADER,))
-        if isinstance(found, EtcdError) and found.trouble is Trouble.CHANGING_LEADER:
+        if isinstance(found, EtcdError) and found.trouble is EtcdTrouble.CHANGING_LEADER:
             return pb.StatusResponse(leader=0)
         return pb.StatusResponse(leader=_SOME_MEMBER) if _is_denied(found) else found
 
@@ -222,7 +222,7 @@ class Endpoint:
 
 
 def _is_denied(status: pb.StatusResponse | EtcdError) -> bool:
-    return isinstance(status, EtcdError) and status.trouble in (Trouble.PASSWORD, Trouble.DENIED)
+    return isinstance(status, EtcdError) and status.trouble in (EtcdTrouble.PASSWORD, EtcdTrouble.DENIED)
 
 
 # ------------------------------------------------------------------------------------------------------------ streams

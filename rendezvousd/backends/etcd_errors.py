@@ -9,7 +9,7 @@ import grpc
 from rendezvousd.common.calls import connection_error
 
 
-class Trouble(enum.Enum):
+class EtcdTrouble(enum.Enum):
     """What is wrong with etcd. Each value completes "etcd ..."."""
 
     UNREACHABLE = "cannot be reached"
@@ -27,14 +27,14 @@ class Trouble(enum.Enum):
 class EtcdError(Exception):
     """A call failed. `passing`: a retry may help, later or after etcd was repaired."""
 
-    def __init__(self, trouble: Trouble, text: str) -> None:
+    def __init__(self, trouble: EtcdTrouble, text: str) -> None:
         super().__init__(f"etcd {trouble.value}: {text}")
         self.trouble = trouble
         self.text = text
 
     @property
     def passing(self) -> bool:
-        return self.trouble is not Trouble.MISUSED
+        return self.trouble is not EtcdTrouble.MISUSED
 
 
 class EtcdUnknown(EtcdError):
@@ -45,7 +45,7 @@ class EtcdClosed(EtcdUnknown):
     """The client is closed."""
 
     def __init__(self) -> None:
-        super().__init__(Trouble.BROKEN, "the connections to it were closed by this daemon")
+        super().__init__(EtcdTrouble.BROKEN, "the connections to it were closed by this daemon")
 
     @property
     def passing(self) -> bool:
@@ -65,35 +65,35 @@ class EtcdCompacted(Exception):
 
 
 # Texts that come with several status codes, or with one that is too general.
-_BY_TEXT: tuple[tuple[str, type[EtcdError], Trouble], ...] = (
+_BY_TEXT: tuple[tuple[str, type[EtcdError], EtcdTrouble], ...] = (
     # refused before the request is read, because of the `hasleader` of every call (see EtcdClient)
-    ("no leader", EtcdRefused, Trouble.CHANGING_LEADER),
-    ("not supported for learner", EtcdRefused, Trouble.LEARNER),
-    ("leader changed", EtcdUnknown, Trouble.CHANGING_LEADER),
-    ("previous leader failure", EtcdUnknown, Trouble.CHANGING_LEADER),
-    ("database space exceeded", EtcdRefused, Trouble.OUT_OF_SPACE),
-    ("message larger than max", EtcdRefused, Trouble.MISUSED),
-    ("too many requests", EtcdRefused, Trouble.SLOW),
-    ("request timed out", EtcdUnknown, Trouble.SLOW),
+    ("no leader", EtcdRefused, EtcdTrouble.CHANGING_LEADER),
+    ("not supported for learner", EtcdRefused, EtcdTrouble.LEARNER),
+    ("leader changed", EtcdUnknown, EtcdTrouble.CHANGING_LEADER),
+    ("previous leader failure", EtcdUnknown, EtcdTrouble.CHANGING_LEADER),
+    ("database space exceeded", EtcdRefused, EtcdTrouble.OUT_OF_SPACE),
+    ("message larger than max", EtcdRefused, EtcdTrouble.MISUSED),
+    ("too many requests", EtcdRefused, EtcdTrouble.SLOW),
+    ("request timed out", EtcdUnknown, EtcdTrouble.SLOW),
     # a member that hangs while its host still accepts connections
-    ("before receiving SETTINGS", EtcdUnknown, Trouble.SLOW),
-    ("ping timeout", EtcdUnknown, Trouble.SLOW),
-    ("invalid user ID or password", EtcdRefused, Trouble.PASSWORD),
-    ("user name is empty", EtcdRefused, Trouble.PASSWORD),
-    ("invalid auth token", EtcdRefused, Trouble.PASSWORD),
-    ("revision of auth store is old", EtcdRefused, Trouble.PASSWORD),
-    ("permission denied", EtcdRefused, Trouble.DENIED),
+    ("before receiving SETTINGS", EtcdUnknown, EtcdTrouble.SLOW),
+    ("ping timeout", EtcdUnknown, EtcdTrouble.SLOW),
+    ("invalid user ID or password", EtcdRefused, EtcdTrouble.PASSWORD),
+    ("user name is empty", EtcdRefused, EtcdTrouble.PASSWORD),
+    ("invalid auth token", EtcdRefused, EtcdTrouble.PASSWORD),
+    ("revision of auth store is old", EtcdRefused, EtcdTrouble.PASSWORD),
+    ("permission denied", EtcdRefused, EtcdTrouble.DENIED),
 )
-_BY_CODE: dict[grpc.StatusCode, tuple[type[EtcdError], Trouble]] = {
-    grpc.StatusCode.UNAVAILABLE: (EtcdUnknown, Trouble.UNREACHABLE),
-    grpc.StatusCode.DEADLINE_EXCEEDED: (EtcdUnknown, Trouble.SLOW),
-    grpc.StatusCode.RESOURCE_EXHAUSTED: (EtcdRefused, Trouble.SLOW),
-    grpc.StatusCode.UNAUTHENTICATED: (EtcdRefused, Trouble.PASSWORD),
-    grpc.StatusCode.PERMISSION_DENIED: (EtcdRefused, Trouble.DENIED),
-    grpc.StatusCode.INVALID_ARGUMENT: (EtcdRefused, Trouble.MISUSED),
-    grpc.StatusCode.FAILED_PRECONDITION: (EtcdRefused, Trouble.MISUSED),
-    grpc.StatusCode.NOT_FOUND: (EtcdRefused, Trouble.MISUSED),
-    grpc.StatusCode.UNIMPLEMENTED: (EtcdRefused, Trouble.MISUSED),
+_BY_CODE: dict[grpc.StatusCode, tuple[type[EtcdError], EtcdTrouble]] = {
+    grpc.StatusCode.UNAVAILABLE: (EtcdUnknown, EtcdTrouble.UNREACHABLE),
+    grpc.StatusCode.DEADLINE_EXCEEDED: (EtcdUnknown, EtcdTrouble.SLOW),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: (EtcdRefused, EtcdTrouble.SLOW),
+    grpc.StatusCode.UNAUTHENTICATED: (EtcdRefused, EtcdTrouble.PASSWORD),
+    grpc.StatusCode.PERMISSION_DENIED: (EtcdRefused, EtcdTrouble.DENIED),
+    grpc.StatusCode.INVALID_ARGUMENT: (EtcdRefused, EtcdTrouble.MISUSED),
+    grpc.StatusCode.FAILED_PRECONDITION: (EtcdRefused, EtcdTrouble.MISUSED),
+    grpc.StatusCode.NOT_FOUND: (EtcdRefused, EtcdTrouble.MISUSED),
+    grpc.StatusCode.UNIMPLEMENTED: (EtcdRefused, EtcdTrouble.MISUSED),
 }
 NOSPACE = "it has raised its alarm NOSPACE: run etcdctl compact, defrag and alarm disarm"
 _WRONG_NAME = "etcd's certificate is not for the name or address in --etcd-endpoints"
@@ -129,8 +129,8 @@ def classify(code: grpc.StatusCode, details: str) -> EtcdError:
     text = _readable(details) or code.name.lower().replace("_", " ")
     for part, kind, trouble in _BY_TEXT:
         if part in details:
-            return kind(trouble, f"{text}; {NOSPACE}" if trouble is Trouble.OUT_OF_SPACE else text)
-    kind, trouble = _BY_CODE.get(code, (EtcdUnknown, Trouble.BROKEN))
+            return kind(trouble, f"{text}; {NOSPACE}" if trouble is EtcdTrouble.OUT_OF_SPACE else text)
+    kind, trouble = _BY_CODE.get(code, (EtcdUnknown, EtcdTrouble.BROKEN))
     return kind(trouble, text)
 
 

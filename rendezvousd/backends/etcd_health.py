@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 
-from rendezvousd.backends.etcd_errors import NOSPACE, EtcdError, Trouble
+from rendezvousd.backends.etcd_errors import NOSPACE, EtcdError, EtcdTrouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -27,12 +27,12 @@ Statuses = Callable[[], Awaitable[Answers]]
 
 # Only the status of all members distinguishes these troubles. One call only shows that one member did not answer.
 _UNCLEAR = (
-    Trouble.UNREACHABLE,
-    Trouble.SLOW,
-    Trouble.CHANGING_LEADER,
-    Trouble.NO_QUORUM,
-    Trouble.LEARNER,
-    Trouble.BROKEN,
+    EtcdTrouble.UNREACHABLE,
+    EtcdTrouble.SLOW,
+    EtcdTrouble.CHANGING_LEADER,
+    EtcdTrouble.NO_QUORUM,
+    EtcdTrouble.LEARNER,
+    EtcdTrouble.BROKEN,
 )
 
 
@@ -40,7 +40,7 @@ _UNCLEAR = (
 class Report:
     """One trouble. Instants are those of the event loop."""
 
-    trouble: Trouble
+    trouble: EtcdTrouble
     text: str
     path: str  # of the method that failed
     since_at: float
@@ -48,7 +48,7 @@ class Report:
     logged_at: float
 
 
-class Health:
+class EtcdHealth:
     """The health of etcd, derived from the calls of one client."""
 
     def __init__(self, statuses: Statuses) -> None:
@@ -57,7 +57,7 @@ class Health:
         self._look: asyncio.Task[None] | None = None
 
     @property
-    def trouble(self) -> Trouble | None:
+    def trouble(self) -> EtcdTrouble | None:
         """What is wrong. None: nothing is known to be."""
         report = self._current()
         return None if report is None else report.trouble
@@ -73,7 +73,7 @@ class Health:
     def worked(self, path: str, took_s: float) -> None:
         """Record that a call was answered."""
         if took_s >= SLOW_S:
-            self._note(Trouble.SLOW, f"it took {took_s:.1f} s to answer", path)
+            self._note(EtcdTrouble.SLOW, f"it took {took_s:.1f} s to answer", path)
             return
         report = self._report
         if report is None or (report.trouble not in _UNCLEAR and report.path != path):
@@ -84,7 +84,7 @@ class Health:
 
     def failed(self, target: str, path: str, failure: EtcdError) -> EtcdError:
         """Record that a call failed, and return the failure."""
-        if failure.trouble is Trouble.MISUSED:
+        if failure.trouble is EtcdTrouble.MISUSED:
             return failure  # the request was wrong, and not etcd
         report = self._current()
         known = report is not None and report.trouble in _UNCLEAR and failure.trouble in _UNCLEAR
@@ -120,7 +120,7 @@ class Health:
             self._report = None
         return self._report
 
-    def _note(self, trouble: Trouble, text: str, path: str) -> None:
+    def _note(self, trouble: EtcdTrouble, text: str, path: str) -> None:
         now, before = asyncio.get_running_loop().time(), self._current()
         since_at = now if before is None else before.since_at
         logged_at = now
@@ -139,25 +139,25 @@ class Health:
             self._report = replace(report, logged_at=report.met_at)
 
 
-def diagnose(answers: Answers, lasted_s: float) -> tuple[Trouble, str] | None:
+def diagnose(answers: Answers, lasted_s: float) -> tuple[EtcdTrouble, str] | None:
     """Return what the status of all members means, `lasted_s` after the trouble began. None: they are healthy."""
     alive = [answer for answer in answers.values() if isinstance(answer, pb.StatusResponse)]
     silent = {target: answer for target, answer in answers.items() if isinstance(answer, EtcdError)}
     learners = [t for t, answer in answers.items() if isinstance(answer, pb.StatusResponse) and answer.is_learner]
     count = f"{len(alive)} of {len(answers)} endpoint{'s' if len(answers) > 1 else ''}"
     if not alive:
-        unreachable = all(answer.trouble is Trouble.UNREACHABLE for answer in silent.values())
-        trouble = Trouble.UNREACHABLE if unreachable else Trouble.SLOW
+        unreachable = all(answer.trouble is EtcdTrouble.UNREACHABLE for answer in silent.values())
+        trouble = EtcdTrouble.UNREACHABLE if unreachable else EtcdTrouble.SLOW
         return trouble, f"{count} answer{'s' if len(answers) == 1 else ''}; {_each(silent)}"
     if len(learners) == len(alive):
         others = f"; {_each(silent)}" if silent else ""
-        return Trouble.LEARNER, f"of the endpoints only {', '.join(learners)} answers, as a learner{others}"
+        return EtcdTrouble.LEARNER, f"of the endpoints only {', '.join(learners)} answers, as a learner{others}"
     if any("space" in error.lower() for answer in alive for error in answer.errors):
-        return Trouble.OUT_OF_SPACE, NOSPACE
+        return EtcdTrouble.OUT_OF_SPACE, NOSPACE
     if not any(answer.leader for answer in alive):
         few = len(answers) > 1 and 2 * len(alive) <= len(answers)
         lost = few or lasted_s >= LEADERLESS_S
-        trouble = Trouble.NO_QUORUM if lost else Trouble.CHANGING_LEADER
+        trouble = EtcdTrouble.NO_QUORUM if lost else EtcdTrouble.CHANGING_LEADER
         return trouble, f"{count} answer{'s' if len(alive) == 1 else ''}, and know{'s' * (len(alive) == 1)} no leader"
     return None
 
@@ -170,16 +170,16 @@ def _each(silent: Mapping[str, EtcdError]) -> str:
     return "; ".join(f"{', '.join(targets)}: {text}" for text, targets in by_text.items())
 
 
-def _past(trouble: Trouble) -> str:
+def _past(trouble: EtcdTrouble) -> str:
     return {
-        Trouble.UNREACHABLE: "could not be reached",
-        Trouble.SLOW: "was too slow",
-        Trouble.CHANGING_LEADER: "was changing its leader",
-        Trouble.NO_QUORUM: "had no quorum",
-        Trouble.LEARNER: "was asked at a learner",
-        Trouble.OUT_OF_SPACE: "was out of space",
-        Trouble.PASSWORD: "refused the password",
-        Trouble.DENIED: "denied permission",
-        Trouble.BROKEN: "failed",
-        Trouble.MISUSED: "did not accept the request",
+        EtcdTrouble.UNREACHABLE: "could not be reached",
+        EtcdTrouble.SLOW: "was too slow",
+        EtcdTrouble.CHANGING_LEADER: "was changing its leader",
+        EtcdTrouble.NO_QUORUM: "had no quorum",
+        EtcdTrouble.LEARNER: "was asked at a learner",
+        EtcdTrouble.OUT_OF_SPACE: "was out of space",
+        EtcdTrouble.PASSWORD: "refused the password",
+        EtcdTrouble.DENIED: "denied permission",
+        EtcdTrouble.BROKEN: "failed",
+        EtcdTrouble.MISUSED: "did not accept the request",
     }[trouble]

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 
 from rendezvousd.backends.etcd import DEFAULT_PREFIX, OPERATIONS_MAX, LeaderKey, to_delete, to_put
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
-from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdUnknown, Trouble
+from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdTrouble, EtcdUnknown
 from rendezvousd.backends.etcd_order import OrderedWrites
 from rendezvousd.common.model import JobUid
 
@@ -109,7 +109,7 @@ class EtcdStores:
     def no_space(self) -> str:
         """Return that etcd is full, and the remedy. Empty: it is not known to be."""
         health = self._client.health
-        return health.describe() if health.trouble is Trouble.OUT_OF_SPACE else ""
+        return health.describe() if health.trouble is EtcdTrouble.OUT_OF_SPACE else ""
 
     def _base(self, job_uid: JobUid) -> bytes:
         return self._stores + job_uid.encode() + b"/"

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from rendezvousd.backends.base import Stored
+from rendezvousd.backends.base import LoadedJob
 from rendezvousd.backends.tables import TableSet
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
@@ -41,7 +41,7 @@ class FolderBackend:
         self._kept: dict[str, _Kept] = {}
         self.unreadable: dict[str, str] = {}
 
-    async def load(self, now: float, overlap_s: float = 0.0) -> list[Stored]:
+    async def load(self, now: float, overlap_s: float = 0.0) -> list[LoadedJob]:
         """See DurableBackend.load."""
         found = []
         for table in self._tables.names(JOBS):
@@ -59,7 +59,7 @@ class FolderBackend:
                 log.error("%s", self.unreadable[run_id], extra={"run_id": run_id})  # noqa: TRY400
                 continue
             self._kept[run_id] = _Kept(1, values, unknown=records.find_unknown(head, parts))
-            found.append(Stored(job, 1))
+            found.append(LoadedJob(job, 1))
         return found
 
     async def write(self, job: Job, *, expected: int) -> int:

@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rendezvousd.common.checkpoints import Unsaved
-from rendezvousd.common.pauses import Pause
+from rendezvousd.common.pauses import WorkerPause
 from rendezvousd.common.risk import Risk
 from rendezvousd.common.text import listed
 
@@ -185,7 +185,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     is_awaited: bool = False  # others may wait for it until its own limit; see core.diagnosis.excuses
     steps: int = 0  # grows with its steps
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
-    pause: Pause | None = None  # None: `limit_s` is not the default of --rescue
+    pause: WorkerPause | None = None  # None: `limit_s` is not the default of --rescue
     waits_for: str = ""  # see rendezvousd.common.waits; empty: unknown
     living_threads: tuple[str, ...] = ()  # with their lines, if its script has ended and Python waits for them
 

@@ -39,7 +39,7 @@ _ZERO_WIDTH_SPACE = "\u200b"
 _NUMBER = re.compile(r"(?<![\w.-])\d+(?:[.,]\d+)?(?![\w.-]*\w)")  # not in a name or an address
 
 
-class Event(Struct, frozen=True):
+class HookEvent(Struct, frozen=True):
     kind: str
     texts: tuple[str, ...]
     hosts: tuple[str, ...] = ()
@@ -52,7 +52,7 @@ class Event(Struct, frozen=True):
         return "; ".join(first_few(list(self.texts), "like these", total=self.count))
 
 
-class Seen(Struct, frozen=True):
+class SeenEvents(Struct, frozen=True):
     """The events of one job that are known."""
 
     keys: frozenset[Hashable] = frozenset()
@@ -60,7 +60,7 @@ class Seen(Struct, frozen=True):
     causes: tuple[tuple[Hashable, float], ...] = ()  # of recent alerts, each with the instant of its message
 
 
-def find(seen: Seen, hosts: Hosts, alerts: Sequence[Alert], now: float) -> tuple[Seen, list[Event]]:
+def find(seen: SeenEvents, hosts: Hosts, alerts: Sequence[Alert], now: float) -> tuple[SeenEvents, list[HookEvent]]:
     """Return the events about hosts and alerts that are new.
 
     Rule "One message": A host that falls silent and is then lost is one message. So are alerts within an hour that
@@ -73,7 +73,7 @@ def find(seen: Seen, hosts: Hosts, alerts: Sequence[Alert], now: float) -> tuple
     events = []
     if silent := tuple(host for host in hosts.silent if host not in seen.silent):
         texts = [alert.text for alert in alerts if alert.kind == SILENCE and alert not in seen.keys]
-        events.append(Event(LOST_HOST, (texts[-1] if texts else f"host {', '.join(silent)} is silent",), silent))
+        events.append(HookEvent(LOST_HOST, (texts[-1] if texts else f"host {', '.join(silent)} is silent",), silent))
     for key, event in present.items():
         if key in seen.keys or (event.kind == LOST_HOST and event.hosts[0] in seen.silent):
             continue
@@ -85,19 +85,19 @@ def find(seen: Seen, hosts: Hosts, alerts: Sequence[Alert], now: float) -> tuple
                 continue
             causes[cause] = now
         events.append(event)
-    return Seen(frozenset([*present, *alerts]), hosts.silent, tuple(causes.items())[-CAUSES_KEPT:]), events
+    return SeenEvents(frozenset([*present, *alerts]), hosts.silent, tuple(causes.items())[-CAUSES_KEPT:]), events
 
 
-def _present(hosts: Hosts, alerts: Sequence[Alert]) -> Iterator[tuple[Hashable, Event]]:
+def _present(hosts: Hosts, alerts: Sequence[Alert]) -> Iterator[tuple[Hashable, HookEvent]]:
     for lost in hosts.lost:
-        yield lost, Event(LOST_HOST, (lost.text,), (lost.machine,))
+        yield lost, HookEvent(LOST_HOST, (lost.text,), (lost.machine,))
     for alert in alerts:
         suspects = tuple(host.machine for host in hosts.bad if host.text == alert.text and not host.is_confirmed)
         if suspects or alert.kind not in (BAD_NODE, SILENCE, SILENCE_OVER, STALL_OVER):
-            yield alert, Event(ALERT, (alert.text,), suspects, alert=alert.kind)
+            yield alert, HookEvent(ALERT, (alert.text,), suspects, alert=alert.kind)
     for host in hosts.bad:
         if host.is_confirmed:
-            yield (host.machine, host.evidence), Event(BAD_HOST, (host.text,), (host.machine,))
+            yield (host.machine, host.evidence), HookEvent(BAD_HOST, (host.text,), (host.machine,))
 
 
 def with_exception(text: str, output: str) -> str:
@@ -105,17 +105,17 @@ def with_exception(text: str, output: str) -> str:
     return text if not output or headline(output) in text else f"{text}: {headline(output)}"
 
 
-def of_outage(why: str) -> Event:
-    return Event(OUTAGE, (f"waits out an outage: {why}",))
+def of_outage(why: str) -> HookEvent:
+    return HookEvent(OUTAGE, (f"waits out an outage: {why}",))
 
 
 class Queue(Struct, frozen=True):
     """The events of one job that wait for their command, in the order in which they began."""
 
-    waiting: tuple[Event, ...] = ()
+    waiting: tuple[HookEvent, ...] = ()
     spent_until: float = 0.0  # each event that was sent has added SPACING_S
 
-    def put(self, event: Event) -> Queue:
+    def put(self, event: HookEvent) -> Queue:
         """Add an event to the one of its kind that waits. A command may act on a bad host, so each has its own."""
         for at, old in reversed(list(enumerate(self.waiting))):
             if old.kind == END:  # the earlier ones are of another job with this id
@@ -137,12 +137,12 @@ class Queue(Struct, frozen=True):
         is_urgent = any(event.kind in (BAD_HOST, END) for event in self.waiting)
         return 0.0 if is_urgent else self.spent_until - (BURST - 1) * SPACING_S
 
-    def take(self, now: float) -> tuple[Queue, Event]:
+    def take(self, now: float) -> tuple[Queue, HookEvent]:
         spent_until = min(max(self.spent_until, now) + SPACING_S, now + BURST * SPACING_S)
         return Queue(self.waiting[1:], spent_until), self.waiting[0]
 
 
-def message(event: Event, run_id: str, secrets: Sequence[str] = ()) -> tuple[dict[str, str], bytes]:
+def message(event: HookEvent, run_id: str, secrets: Sequence[str] = ()) -> tuple[dict[str, str], bytes]:
     """Return the variables and the standard input of the command."""
     text = f"{run_id}: {without_secrets(event.text, secrets)}"
     text = cut(one_line(text.replace("\n", " ")), TEXT_BYTES).replace("\n", " ")

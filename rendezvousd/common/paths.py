@@ -40,7 +40,7 @@ class Paths(Struct, frozen=True, kw_only=True):
         return next((it for it in self.paths if it.library == library), None)
 
 
-class Trouble(enum.Enum):
+class PathTrouble(enum.Enum):
     NONE = "none that is proven"
     NO_ANSWER = "the connection times out"
     REFUSED = "the connection fails at once"
@@ -51,12 +51,12 @@ class Trouble(enum.Enum):
 class Result(Struct, frozen=True):
     """Of one exchange on a path."""
 
-    trouble: Trouble = Trouble.NONE
+    trouble: PathTrouble = PathTrouble.NONE
     error: str = ""  # with REFUSED, for people
 
     @property
     def works(self) -> bool:
-        return self.trouble is Trouble.NONE
+        return self.trouble is PathTrouble.NONE
 
 
 def may_be_docker(address: str) -> bool:

@@ -14,7 +14,7 @@ PHASES_MAX = 16
 PLACES_MAX = 16
 
 
-class Pause(Struct, frozen=True, kw_only=True):
+class WorkerPause(Struct, frozen=True, kw_only=True):
     """Where one worker makes no progress."""
 
     step: int | None = None  # the last finished one; None: it has reported none in this round
@@ -67,7 +67,7 @@ def _recency(stopped: StoppedPause) -> tuple[int, bool, int, str]:
     return stopped.round, stopped.has_passed, stopped.restarts, repr(stopped)
 
 
-def stopped_in(round_number: int, of_workers: Iterable[Pause | None]) -> StoppedPause | None:
+def stopped_in(round_number: int, of_workers: Iterable[WorkerPause | None]) -> StoppedPause | None:
     """Return the record of a hang of these workers. None: the default limit applies to none of them."""
     pauses = [pause for pause in of_workers if pause is not None]
     if not pauses:

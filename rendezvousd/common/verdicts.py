@@ -53,7 +53,7 @@ class Resume(enum.IntEnum):
     TAKE_BACK = 4  # it resumes from the rescue that was set aside
 
 
-class Verdict(Struct, frozen=True, kw_only=True):
+class RoundVerdict(Struct, frozen=True, kw_only=True):
     """What follows from the end of a round."""
 
     round: int = 0  # 0: there is no verdict

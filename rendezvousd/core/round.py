@@ -6,7 +6,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import RoundUid
-from rendezvousd.core.diagnosis.excuses import Seen
+from rendezvousd.core.diagnosis.excuses import AwaitedWorker
 from rendezvousd.core.diagnosis.ring import Ring
 from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.cause import Cause
@@ -23,7 +23,7 @@ class HangCheck(Struct, frozen=True, kw_only=True):
     replies: Map[NodeUid, None] = Map()
     next_at: float | None = None  # when the next one begins, if workers may still hang
     is_second: bool = False  # the one before had too little evidence
-    awaited: Map[int, Seen] = Map()  # by rank: what the one before has found
+    awaited: Map[int, AwaitedWorker] = Map()  # by rank: what the one before has found
 
 
 class StopPlan(Struct, frozen=True, kw_only=True):

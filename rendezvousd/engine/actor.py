@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
@@ -20,38 +19,34 @@ from msgspec.structs import replace
 from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.common import aio
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
-from rendezvousd.common.model import NO_ROUND, JobUid, Outcome, Progress
+from rendezvousd.common.model import NO_ROUND, Progress
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
-from rendezvousd.core.identity import restored
-from rendezvousd.core.identity.founding import found, superseding
-from rendezvousd.core.identity.instances import Instance, instance, runs_another, takes_up, why_it_waits
+from rendezvousd.core.identity.instances import why_it_waits
 from rendezvousd.core.identity.lookalikes import Lookalikes
-from rendezvousd.core.identity.users import taken
 from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step, step_in_crowd
-from rendezvousd.core.membership import recover, worker_lease
-from rendezvousd.core.membership.command import OTHER_COMMAND
+from rendezvousd.core.membership import worker_lease
 from rendezvousd.core.membership.lease_math import Pace
 from rendezvousd.core.membership.node import NodeReport, NodeUid
 from rendezvousd.core.persistence import slow_write
-from rendezvousd.core.scaling import decisions
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.core.status.explain import WaitsFor, waits_for
 from rendezvousd.core.status.history import JobEvent
 from rendezvousd.core.store.kv import shown
+from rendezvousd.engine import losses
 from rendezvousd.engine.cordons import Cordons
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry
 from rendezvousd.engine.faults import Faults
-from rendezvousd.engine.history import History
+from rendezvousd.engine.founder import Founder
+from rendezvousd.engine.history import History, with_end_time
 from rendezvousd.engine.job_limit import JobLimit, next_look_at
-from rendezvousd.engine.job_log import log_changes, log_overlap
+from rendezvousd.engine.job_log import log_changes
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
-from rendezvousd.engine.node_leases import AFTERMATH_S, TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
 from rendezvousd.engine.pulse import next_pulse_at, take_pulse
-from rendezvousd.engine.resets import may_be_reset
 from rendezvousd.engine.successors import Successors
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
@@ -63,8 +58,6 @@ WINDOW_S = 0.003
 WINDOW_A_NODE_S, WINDOW_MAX_S = 0.00002, 0.05
 # Envelopes that are folded before other tasks run. A burst of 10,000 is cut into pieces of some milliseconds.
 FOLD_MAX = 512
-# Uids of dropped jobs that are remembered. A launcher that was suspended during the end must not start its job again.
-FINISHED_MAX = 4096
 # Interval at which nodes that wait for the end of another job are checked (s). There may be thousands of them.
 WAITING_S = 0.3
 
@@ -78,8 +71,6 @@ class Engine:
         self._began_at = self._clock.now()
         self.shared = shared
         self.is_durable = shared is not None  # the stores of jobs and the cordons outlive this daemon
-        self.earlier: dict[str, Job] = {}  # by run id: stored jobs whose nodes may return; see leader/local_term.py
-        self.continuable: set[JobUid] = set()  # those of them that have a store, and certainly had not ended
         self.takeover_s = 0.0 if shared is None else shared.takeover_s
         self.timing, self.limits = timing, limits
         self._leases = self.leases = NodeLeases(timing)
@@ -99,10 +90,9 @@ class Engine:
         self._arrivals = asyncio.Event()
         self._pending_calls: set[asyncio.Future[None]] = set()  # what callers of `apply` wait for
         self._over = False  # `run` has ended
-        self._superseded: dict[str, set[NodeUid]] = {}  # by run id: nodes of jobs that are being replaced
-        self._finished: OrderedDict[JobUid, str] = OrderedDict()
         self._job_limit = JobLimit(limits.jobs, self.job_entries, self._faults.unserved)
         self.history = History()
+        self.founder = Founder(self._job_limit, self.history, shared, self._wake)
         self.successors = Successors()
         self.host_uid = NodeUid("")  # the node whose launcher hosts this daemon, once it has reported
         self.before_losses: Callable[[list[NodeLease]], None] = lambda _: None  # may end the term with NotLeader
@@ -166,26 +156,15 @@ class Engine:
         job_entry = self.job_entries.get(run_id)
         if job_entry is None:
             self._faults.check(run_id)
-            if run_id in self.earlier and self.earlier[run_id].ending is None:
+            if run_id in self.founder.earlier and self.founder.earlier[run_id].ending is None:
                 raise NoSuchJob(f"no node of job {shown(run_id)} has returned since the daemon was restarted")
             raise NoSuchJob(f"there is no job {shown(run_id)}; it never began, or ended some time ago")
         return job_entry
 
     def may_be_dead(self, run_id: str, newcomer: NodeReport) -> bool:
-        """Return whether a new launcher must wait until a node of the job reports or all are lost. If they died before
-        it was started, it must neither receive their outcome nor be compared with them."""
+        """Return whether a new launcher must wait until a node of the job reports or all are lost."""
         job_entry = self.job_entries.get(run_id)
-        if job_entry is None or (job := job_entry.job).ending is not None or not job.nodes or newcomer.uid in job.nodes:
-            return False
-        if job.is_wholly_silent:
-            return False
-        if all(node.inherited for node in job.nodes.values()):
-            return True
-        if not newcomer.uptime_s or not (job.cause_open or runs_another(job, newcomer)):
-            return False
-        started_at = self._clock.now() - self._clock.counted_s(newcomer.uptime_s)
-        rows = (self._leases.get(run_id, uid) for uid, node in job.nodes.items() if not node.inherited)
-        return all(row is None or row.reported_at < started_at for row in rows)
+        return job_entry is not None and losses.may_be_dead(job_entry.job, newcomer, self._leases, self._clock)
 
     def waiter(self, run_id: str, uid: NodeUid) -> Waiter | None:
         """Return the node if it waits for the end of the job with its run id. None: it does not wait."""
@@ -353,11 +332,12 @@ class Engine:
             now = self._clock.tick()
             if expired := self._leases.expire(now):
                 self.before_losses(expired)
-            reset = self._reset_jobs(expired)
+            reset = losses.reset_jobs(expired, self.job_entries, self._leases)
             for row in expired:
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
-                self._post(row.run_id, Envelope(self._expiry(row, now, is_reset=row.run_id in reset)))
+                lost = losses.expiry(row, self._clock, self.pace(row.run_id), now, is_reset=row.run_id in reset)
+                self._post(row.run_id, Envelope(lost))
             self._run_timers(now)
             if now >= self._waiting_at:
                 self._waiting_at = now + WAITING_S
@@ -373,28 +353,9 @@ class Engine:
                 self._take_pulse(job_entry, now)
             if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
                 job_entry.wakes_at = None  # the fold sets it again
-                self._post(job_entry.job.run_id, Envelope(TimePassed()))
+                self._wake(job_entry.job.run_id)
             if job_entry.reply_due_at is not None and now >= job_entry.reply_due_at:
                 self._delivery.flush_replies(job_entry)
-
-    def _reset_jobs(self, expired: list[NodeLease]) -> set[str]:
-        """Return the run ids of the jobs in which a proxy may have closed the streams of these leases."""
-        closed_at = {row.run_id: row.broke_at for row in expired if row.was_closed and row.run_id in self.job_entries}
-        jobs = (self.job_entries[run_id].job for run_id in closed_at)
-        return {job.run_id for job in jobs if may_be_reset(job, self._leases, closed_at[job.run_id])}
-
-    def _expiry(self, row: NodeLease, now: float, *, is_reset: bool) -> NodeLost:
-        """Return the event for an expired lease. Nodes also close their streams if this daemon has paused."""
-        heartbeat_s = self.pace(row.run_id).heartbeat_s
-        has_paused = self._clock.stalled_s(now - row.alive_at + AFTERMATH_S) >= heartbeat_s
-        return NodeLost(
-            uid=row.uid,
-            silent_s=now - row.reported_at,
-            why=row.why(now),
-            step=None if row.progress is None else row.progress.step,
-            progress=row.progress,
-            is_silence=has_paused or (is_reset and row.was_closed) or row.is_only_silent(heartbeat_s, now),
-        )
 
     def _take_pulse(self, job_entry: JobEntry, now: float) -> None:
         """Let a job with silent members evaluate its wait. Not during a write, after which the pulse would be stale."""
@@ -438,6 +399,9 @@ class Engine:
         self._inbox.setdefault(run_id, []).append(envelope)
         self._arrivals.set()
 
+    def _wake(self, run_id: str) -> None:
+        self._post(run_id, Envelope(TimePassed()))
+
     async def _serve(self, run_id: str, envelopes: list[Envelope]) -> None:
         """Fold, store and answer the envelopes of one job, in pieces. A fault ends the service of this job only."""
         try:
@@ -475,7 +439,7 @@ class Engine:
                 if isinstance(event, NodeReported):
                     if not self._has_lease(run_id, job, envelope, event.uid):
                         continue
-                    found_job = self._which_job(run_id, job, event.report, now)
+                    found_job = self.founder.which_job(run_id, job, event.report, now)
                     if found_job is None:
                         self._let_wait(run_id, job, event.report, envelope.stream, now)
                         continue
@@ -514,53 +478,6 @@ class Engine:
                 job = step(job, lost, now, self.limits)
         return job
 
-    def _which_job(self, run_id: str, job: Job | None, report: NodeReport, now: float) -> Job | None:
-        """Return the job that the reporting node belongs to, which may be a new one. None: the node must wait for a new
-        one. Raises BadRequest, NoRoom, NoSuchJob."""
-        if (why := self._finished.get(report.watermark.job_uid)) is not None:
-            raise NoSuchJob(why)
-        warning = log_overlap(job, report)
-        match instance(job, report, now):
-            case Instance.THIS:
-                assert job is not None
-                return job
-            case Instance.WAITS:
-                return None
-            case Instance.BESIDE:
-                raise BadRequest(OTHER_COMMAND)
-            case Instance.FOREIGN:
-                raise NoRoom(taken(run_id))  # both users have reported at once; the next stream is refused
-            case Instance.SUPERSEDED:
-                over = f"job {run_id!r} was submitted again; the job that this node belongs to is over"
-                raise NoSuchJob(f"{over}; {warning}" if warning else over)
-            case Instance.NEW:
-                return self._new_job(run_id, job, report, now)
-
-    def _new_job(self, run_id: str, job: Job | None, report: NodeReport, now: float) -> Job:
-        """Return the job that this node founds, in place of `job`. Raises BadRequest, NoRoom."""
-        if report.unfit and not report.watermark.round:  # a job that ran elsewhere may continue
-            raise BadRequest(report.unfit)
-        seed, uid = secrets.token_hex(16), JobUid(secrets.token_hex(8))
-        uid = uid if self.shared is None else restored.new_uid(uid, self.shared.revision(), job)
-        if job is not None:
-            follower = superseding(job, report, uid=uid, seed=seed, now=now)
-            self._superseded.setdefault(run_id, set()).update(job.nodes)
-            return follower
-        if dispensable := self._job_limit.claim(run_id, now):
-            self._post(dispensable, Envelope(TimePassed()))
-            raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
-        stored = self.earlier.get(run_id)
-        if stored is not None and stored.uid in self.continuable and takes_up(stored, report, now):
-            report = replace(report, watermark=stored.watermark)
-        job = found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
-        if stored is None or stored.uid != job.uid:
-            return job
-        if job.uid in self.continuable:
-            job = decisions.note_store(job)
-        if stored.ending is not None and stored.ending.outcome is Outcome.CLOSED:
-            raise NoSuchJob(f"job {run_id!r} was closed before the daemon was restarted")
-        return self.history.recall(recover.with_record(job, stored))
-
     def _let_wait(self, run_id: str, job: Job | None, report: NodeReport, stream: Stream | None, now: float) -> None:
         """Let a node wait for the end of this job, which is another one than its own."""
         assert job is not None
@@ -597,7 +514,7 @@ class Engine:
             self._delivery.answer(job_entry, envelopes)
             job_entry.wakes_at = next_look_at(job)
             return
-        let_go = self._superseded.pop(job.run_id, None)
+        let_go = self.founder.superseded.pop(job.run_id, None)
         if let_go is not None and job_entry is not None:
             await self._send_last_state(job_entry)
         before = None if job_entry is None else job_entry.job
@@ -607,7 +524,7 @@ class Engine:
         if before is None or before.uid != job.uid:
             self._founding.add(job.run_id)
         unix_s = self.history.unix()  # the write may take long
-        job = _with_end_time(job, before, unix_s)
+        job = with_end_time(job, before, unix_s)
         stored = await self._backend.write(job, expected=0 if job_entry is None else job_entry.stored)
         job = slow_write.extend_waits(job, self._clock.now() - now)
         if job_entry is None:
@@ -669,22 +586,11 @@ class Engine:
 
     def _forget(self, job: Job, why: str) -> None:
         """Drop what belongs to this job. `why` is for nodes that return later. Empty: they may found it again."""
-        if why:
-            self._finished[job.uid] = why
-        while len(self._finished) > FINISHED_MAX:
-            self._finished.popitem(last=False)
+        self.founder.forget(job, why)
         self._lifetimes.job_gone(job.uid)
         for listener in self.on_forget:
             listener(job)
         self.history.forget(job)
-
-
-def _with_end_time(job: Job, before: Job | None, unix_s: float) -> Job:
-    """Return the job with the time of its end, if this change has ended it."""
-    has_ended_before = before is not None and before.uid == job.uid and before.ending is not None
-    if job.ending is None or job.ending.unix_s or has_ended_before:
-        return job
-    return replace(job, ending=replace(job.ending, unix_s=unix_s))
 
 
 def _not_done() -> NotLeader:

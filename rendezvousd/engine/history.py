@@ -20,7 +20,7 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.persistence.findings import Findings, findings_of, with_findings
 from rendezvousd.core.status import goodput
 from rendezvousd.core.status.avoidable import Costs
-from rendezvousd.core.status.goodput import Doing, Ledger, Spent
+from rendezvousd.core.status.goodput import Doing, Spent, TimeCorrections
 from rendezvousd.core.status.history import Activity, JobEvent, JobEventKind, activity, what_happened
 from rendezvousd.engine.timeline import Timeline
 
@@ -52,7 +52,7 @@ class Recorded(Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class Downtime:
     """What happened between the break of a round and the moment when all workers of a later round run. Instants are
     seconds of Unix time."""
 
@@ -90,7 +90,7 @@ class JobHistory:
     broke_seq: int = 0  # the last event before it broke
     # the activities since the workers of all members ran, with their begin and end
     since_training: deque[tuple[Activity, float, float]] = field(default_factory=lambda: deque(maxlen=STEPS_MAX))
-    ledger: Ledger = field(default_factory=Ledger)
+    corrections: TimeCorrections = field(default_factory=TimeCorrections)
     timeline: Timeline = field(default_factory=Timeline)
     findings: Findings = field(default_factory=Findings)
     last_words: LastWords = field(default_factory=LastWords)
@@ -98,7 +98,7 @@ class JobHistory:
 
     def time_spent(self, now: float) -> Spent:
         """Return what the time of the job was spent on, up to now."""
-        return goodput.time_spent(self.ledger, self.by_state(now))
+        return goodput.time_spent(self.corrections, self.by_state(now))
 
     def by_state(self, now: float) -> Spent:
         """Return the same, as far as the state of the job shows it."""
@@ -120,10 +120,10 @@ class JobHistory:
             self.broke_seq = self.seq
         self.current, self.since = current, now
 
-    def recovery(self, broke_at: float, now: float, unix_s: float) -> Recovery:
+    def recovery(self, broke_at: float, now: float, unix_s: float) -> Downtime:
         """Return what happened since the last round broke. `unix_s`: the Unix time now."""
         ahead_s = unix_s - now
-        return Recovery(
+        return Downtime(
             run_id=self.events[-1].run_id if self.events else "",
             round=self.events[-1].event.round if self.events else 0,
             broke_at=broke_at + ahead_s,
@@ -156,7 +156,7 @@ class History:
         # and when a job trains again after a break.
         self.on_event: list[Callable[[Recorded], None]] = []
         self.on_activity: list[Callable[[Activity, float], None]] = []
-        self.on_recovered: list[Callable[[Recovery], None]] = []
+        self.on_recovered: list[Callable[[Downtime], None]] = []
 
     def record(self, before: Job | None, job: Job, events: Sequence[Event], unix_s: float = 0.0) -> list[JobEvent]:
         """Record what these events have changed, and return it. `unix_s`: when that was; 0: now."""
@@ -173,7 +173,7 @@ class History:
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
         doing = activity(job)
         self._turn(history, None if doing is None else (doing, None if cause is None else cause.kind))
-        history.ledger = goodput.follow(history.ledger, job, history.by_state(self.now()))
+        history.corrections = goodput.follow(history.corrections, job, history.by_state(self.now()))
         for event in found:
             self._add(job, history, event, unix_s)
         return found
@@ -185,12 +185,12 @@ class History:
         age_s = sum(history.by_state(self.now()).values())
         if step is not None:
             history.timeline.add_step(step, self.unix())
-        elif counted_steps and not history.ledger.is_measured:  # a count does not fit among numbered steps
+        elif counted_steps and not history.corrections.is_measured:  # a count does not fit among numbered steps
             history.timeline.add_step(counted_steps, self.unix())
         if tally is not None:
-            history.ledger = goodput.add_tally(history.ledger, tally, age_s)
+            history.corrections = goodput.add_tally(history.corrections, tally, age_s)
         elif step is not None:
-            history.ledger = goodput.add_step(history.ledger, step, age_s)
+            history.corrections = goodput.add_step(history.corrections, step, age_s)
 
     def started(self, run_id: str, number: int, phases_ms: dict[str, int], resumed: Resumed) -> None:
         """Note how long the phases of a round's start took on one node, and where its workers have resumed."""
@@ -262,10 +262,10 @@ class History:
 
     def is_measured(self, job: Job) -> bool:
         """Return whether the job's workers have timed their steps. Otherwise its time in training is an upper bound."""
-        return self._known(job).ledger.is_measured
+        return self._known(job).corrections.is_measured
 
     def costs(self, job: Job) -> Costs:
-        return self._known(job).ledger.all_costs
+        return self._known(job).corrections.all_costs
 
     def all_spent(self) -> Spent:
         """Return what all jobs have spent their time on while this daemon led. Only the sum never decreases."""
@@ -406,3 +406,11 @@ class Reader:
             self._changed.clear()
             await self._changed.wait()
         return self._waiting.popleft() if self._waiting else None
+
+
+def with_end_time(job: Job, before: Job | None, unix_s: float) -> Job:
+    """Return the job with the time of its end, if this change has ended it."""
+    has_ended_before = before is not None and before.uid == job.uid and before.ending is not None
+    if job.ending is None or job.ending.unix_s or has_ended_before:
+        return job
+    return replace(job, ending=replace(job.ending, unix_s=unix_s))

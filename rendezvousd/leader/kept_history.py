@@ -28,7 +28,7 @@ from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.job import Job
 from rendezvousd.core.status import goodput
-from rendezvousd.core.status.goodput import Doing, Ledger
+from rendezvousd.core.status.goodput import Doing, TimeCorrections
 from rendezvousd.core.status.history import Activity, JobEvent
 from rendezvousd.engine.history import History, JobHistory, Recorded
 from rendezvousd.leader import timeline_records
@@ -60,7 +60,7 @@ class State(Versioned, frozen=True, kw_only=True):
     broke_s: float | None  # since the last round broke; None: a round runs
     last_step: int = -1  # only version 1.1 uses these two
     repeats_until: int = -1
-    ledger: Ledger | None = None  # corrects `spent`; None: before version 1.2
+    ledger: TimeCorrections | None = None  # corrects `spent`; None: before version 1.2
 
 
 class KeptHistories:
@@ -127,7 +127,7 @@ class KeptHistories:
             activity_at=now - gap_s - state.activity_s,
             broke_at=None if state.broke_s is None else now - gap_s - state.broke_s,
             broke_seq=state.seq,
-            ledger=state.ledger or goodput.adopt(spent),
+            corrections=state.ledger or goodput.adopt(spent),
         )
 
     @contextlib.asynccontextmanager
@@ -217,7 +217,7 @@ class KeptHistories:
             current=history.current,
             activity_s=now - history.activity_at,
             broke_s=None if history.broke_at is None else now - history.broke_at,
-            ledger=history.ledger,
+            ledger=history.corrections,
         )
         return msgspec.json.encode(state)
 
@@ -244,7 +244,7 @@ async def _write_records(stores: DurableStores, uid: JobUid, records: Mapping[st
 
 def _version(history: JobHistory) -> object:
     """Return a value that changes whenever a history must be written."""
-    tally = None if history.ledger.round is None else history.ledger.round.tally
+    tally = None if history.corrections.round is None else history.corrections.round.tally
     minutes = None if tally is None else tally.span_s // TALLY_S
     return history.seq, history.since, minutes, history.last_words, _checksums(timeline_records.newest(history))
 

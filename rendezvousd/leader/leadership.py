@@ -29,7 +29,7 @@ from rendezvousd.leader.kept_accounts import KeptAccounts
 from rendezvousd.leader.kept_history import KeptHistories
 from rendezvousd.leader.local_term import LocalTerm
 from rendezvousd.leader.tenure import START_S, HandOver, Tenure
-from rendezvousd.rpc.health import Health
+from rendezvousd.rpc.health import HealthService
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.store import StoreService
 
@@ -46,7 +46,7 @@ class Services:
     leader_gate: LeaderGate
     streams: RendezvousStreams
     store: StoreService
-    health: Health
+    health: HealthService
     leads: Callable[[], None] = lambda: None  # called when a daemon with stored state starts to serve
     on_etcd_call: Callable[[str, str, float], None] = lambda *_: None  # see EtcdClient
     state_folder: str = ""  # of the local backend

@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator
 
-from rendezvousd.backends.base import Stored
+from rendezvousd.backends.base import LoadedJob
 from rendezvousd.backends.folder import FolderBackend, FolderStores
 from rendezvousd.backends.live_marks import LiveMarks
 from rendezvousd.backends.local_state import LocalStores, LocalTables
@@ -45,7 +45,7 @@ class LocalTerm:
         self.stores = LocalStores(self._tables, "stores")
         self._backend = FolderBackend(self._tables, folder)
         self._marks = LiveMarks(lambda: self._tables.folder)
-        self._written: dict[str, Stored] = {}  # by run id
+        self._written: dict[str, LoadedJob] = {}  # by run id
         self._unlisted: dict[str, Account] = {}  # by run id: of stored jobs whose nodes probably return at once
         self._has_ended = asyncio.Event()
         self._has_loaded = asyncio.Event()
@@ -103,12 +103,12 @@ class LocalTerm:
         if job.ending is None and not job.watermark.round:
             self._engine.history.forget(job)
             return
-        self._engine.earlier[job.run_id] = job
+        self._engine.founder.earlier[job.run_id] = job
         if job.ending is not None:
             self._leader_gate.accounts.add(account_of(self._engine, job))
             return
         if self._marks.was_live(job.uid, job.spec.timing.join_s):
-            self._engine.continuable.add(job.uid)
+            self._engine.founder.continuable.add(job.uid)
         ended_unix_s = self._engine.history.ended_unix_s(job)
         self._unlisted[job.run_id] = account_of(self._engine, job, NOT_RETURNED, ended_unix_s)
         self._engine.history.add(job, JobEvent(kind=JobEventKind.DAEMON_LEADS, text="the daemon was restarted"))
@@ -125,7 +125,7 @@ class LocalTerm:
                 with contextlib.suppress(TimeoutError):
                     await aio.wait_for(self._has_ended.wait(), INTERVAL_S)
                 self._has_ended.clear()
-                for job in list(self._engine.earlier.values()):
+                for job in list(self._engine.founder.earlier.values()):
                     self._await_nodes(job)
                 await self._write_jobs()
                 if self._engine.now() >= sweep_at and not self._backend.unreadable:
@@ -139,14 +139,14 @@ class LocalTerm:
         engine, run_id = self._engine, job.run_id
         live = engine.job_entries.get(run_id)
         if live is not None and live.job.uid == job.uid:
-            del engine.earlier[run_id]
+            del engine.founder.earlier[run_id]
             self._unlisted.pop(run_id, None)
             return
         waited_s = engine.now() - job.began_at
         if run_id in self._unlisted and (live is not None or waited_s >= RETURN_S):
             self._leader_gate.accounts.add(self._unlisted.pop(run_id))
         if run_id not in self._unlisted and waited_s >= job.spec.timing.join_s:
-            del engine.earlier[run_id]
+            del engine.founder.earlier[run_id]
             if job.ending is None and live is None and engine.history.of(job):
                 text = f"the job is over: {NOT_RETURNED}"
                 engine.history.add(job, JobEvent(kind=JobEventKind.JOB_ENDED, text=text, cause=CauseKind.NODE_LOST))
@@ -154,18 +154,18 @@ class LocalTerm:
 
     def _jobs(self) -> dict[str, Job]:
         """Return the jobs that need a record, by run id."""
-        return self._engine.earlier | {run_id: entry.job for run_id, entry in self._engine.job_entries.items()}
+        return self._engine.founder.earlier | {run_id: entry.job for run_id, entry in self._engine.job_entries.items()}
 
     def _mark_jobs(self) -> None:
         """Mark the live jobs that have a store, unless their records are behind."""
         engine = self._engine
-        engine.continuable &= {job.uid for job in engine.earlier.values()}
+        engine.founder.continuable &= {job.uid for job in engine.founder.earlier.values()}
         jobs = [job for job in self._jobs().values() if job.ending is None and not self._tables.trouble]
         stored = [job for job in jobs if job.run_id not in engine.job_entries]
         served = [job for job in jobs if job.run_id in engine.job_entries and job.scaling.decisions.has_store]
         self._marks.keep(
             seen=[job.uid for job in served if job.nodes and not job.is_wholly_silent],
-            awaited=[job.uid for job in served] + [job.uid for job in stored if job.uid in engine.continuable],
+            awaited=[job.uid for job in served] + [job.uid for job in stored if job.uid in engine.founder.continuable],
         )
 
     async def _write_jobs(self) -> None:
@@ -177,4 +177,4 @@ class LocalTerm:
             old = self._written.get(run_id)
             if (old is None or old.job is not job) and run_id not in self._backend.unreadable:
                 revision = await self._backend.write(job, expected=0 if old is None else old.revision)
-                self._written[run_id] = Stored(job, revision)
+                self._written[run_id] = LoadedJob(job, revision)

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from rendezvousd.backends.base import Stored
+from rendezvousd.backends.base import LoadedJob
 from rendezvousd.common import aio
 from rendezvousd.common.addresses import split_endpoint
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
@@ -82,7 +82,7 @@ class Tenure:
         self._hands_over: dict[str, bytes] = {}  # notes for later terms
         self._notes: dict[str, str] = {}  # of earlier terms
 
-    async def begin(self, found: list[Stored]) -> list[Stored]:
+    async def begin(self, found: list[LoadedJob]) -> list[LoadedJob]:
         """Return the jobs to serve: the stored ones, or one that has ended a short time ago."""
         if not self._moves:
             return found
@@ -94,14 +94,14 @@ class Tenure:
             records = {}
         self._notes = {name: data.decode(errors="replace") for name, data in records.items()}
         self._former_host, self._handed_over = self._notes.get("host", ""), self._notes.get("handed-over", "")
-        found = [Stored(self._with_witness(it.job), it.revision) for it in found]
+        found = [LoadedJob(self._with_witness(it.job), it.revision) for it in found]
         # The address names its host, because a stored one may be older than the host beside it.
         notes = {"version": str(VERSION), "host": self._host, "address": f"{self._address} {self._host}"}
         await self._records.write(RECORDS, {name: text.encode() for name, text in notes.items()})
         if (outcome := await self._storage.outcome()) is not None:
             now = self._engine.now()
             if not found and not self._storage.backend.unreadable and (job := _ended_job(*outcome, now)) is not None:
-                found = [Stored(job, await self._storage.backend.write(job, expected=0))]
+                found = [LoadedJob(job, await self._storage.backend.write(job, expected=0))]
             await self._storage.drop_outcome()
         return found
 

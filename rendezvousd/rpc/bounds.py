@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 from typing import TypeVar
 
+from msgspec import Struct
+
+from rendezvousd.common.vitals import ALERT_BYTES
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.settings import Limits
 
+S = TypeVar("S", bound=Struct)
 T = TypeVar("T")
 
 # The longest duration that a job may set, in seconds: a week. Longer ones are mistakes.
@@ -19,6 +23,7 @@ COUNT_MAX = 2**31 - 1
 # The largest number of a round or stream, and the longest uptime in milliseconds. It is exact in JSON and in floats,
 # and far below 2^64.
 NUMBER_MAX = 2**53
+FRAME_MAX = 256  # characters of a frame, and of a name
 
 
 def choice(name: str, choices: dict[int, T], number: int) -> T:
@@ -66,3 +71,22 @@ def cut(text: str, limit: int, *, one_line: bool = False) -> str:
     keep = max(0, limit - len(note)) // 2
     head, tail = raw[:keep].decode(errors="ignore"), raw[len(raw) - keep :].decode(errors="ignore")
     return head + note + tail
+
+
+def bounded_struct(kind: type[S], message: object) -> S:
+    """Return the value with the fields of a message that has only lines of text, shares, counts and flags."""
+
+    def bound(value: str | float) -> str | float:
+        if isinstance(value, str):
+            return cut(value, ALERT_BYTES, one_line=True)
+        return share(value) if isinstance(value, float) else min(value, NUMBER_MAX)
+
+    return kind(**{name: bound(getattr(message, name)) for name in kind.__struct_fields__})
+
+
+def short_text(text: str) -> str:
+    return " ".join(text[:FRAME_MAX].splitlines())
+
+
+def share(value: float) -> float:
+    return min(value, 1.0) if value > 0 else 0.0  # also for NaN

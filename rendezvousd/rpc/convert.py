@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import functools
 from itertools import islice
-from typing import TypeVar
 
-from google.protobuf.message import DecodeError
 from immutables import Map
-from msgspec import Struct
-from msgspec.structs import replace
 
-from rendezvousd.common import trainings
 from rendezvousd.common.model import (
     Collective,
     Finding,
@@ -19,34 +14,12 @@ from rendezvousd.common.model import (
     Health,
     JobUid,
     JobWatermark,
-    LateSeat,
-    Progress,
-    Rescue,
-    Rescued,
-    RescueState,
     RoundUid,
-    Snapshots,
     StopPromise,
-    Tally,
     WorkerEvidence,
 )
 from rendezvousd.common.paths import PATHS_BYTES
-from rendezvousd.common.program import Program
-from rendezvousd.common.risk import Loss, Risk
-from rendezvousd.common.services import ServiceState
-from rendezvousd.common.verdicts import Recap
-from rendezvousd.common.vitals import (
-    ALERT_BYTES,
-    ALERTS_MAX,
-    Alert,
-    Description,
-    Quiet,
-    RankSpeed,
-    RefusedUpdate,
-    ReplicaSum,
-    Stall,
-    Vitals,
-)
+from rendezvousd.common.vitals import Description
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.membership.lease_math import LEASE_MAX_S
 from rendezvousd.core.membership.node import (
@@ -59,9 +32,7 @@ from rendezvousd.core.membership.node import (
     Offer,
     WorkerGroupStatus,
 )
-from rendezvousd.core.persistence.memo import from_memo
 from rendezvousd.core.settings import Limits
-from rendezvousd.core.work import DiagnosisWork, FailuresWork, Reached, RescueWork, ScalingWork, StatusWork, Work
 from rendezvousd.rpc.bounds import (
     COUNT_MAX,
     DURATION_MAX_S,
@@ -72,12 +43,12 @@ from rendezvousd.rpc.bounds import (
     check_size,
     choice,
     cut,
+    short_text,
 )
+from rendezvousd.rpc.convert_work import read_work
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASES, read_checkpoints, read_decisions, read_pause, read_pauses, read_unsaved
-
-S = TypeVar("S", bound=Struct)
+from rendezvousd.v1.values import PHASES, read_pause
 
 # The longest uid. The launcher's have 32 characters.
 UID_BYTES = 256
@@ -94,28 +65,15 @@ REPLIES_BYTES = 64 << 10  # about 1,000 replies to a check of peers
 # The evidence of one worker. A launcher sends less.
 FRAMES_MAX = 16
 COLLECTIVES_MAX = 64
-FRAME_MAX = 256  # characters of a frame, and of a name
 FINDINGS_MAX = 8
 CHECK_BYTES = 64
 HEALTH_BYTES = 512  # of each text about a node's health
-RESCUE_BYTES = 1024  # it has a path
-BUSY_BYTES = 256
-LINEAGE_BYTES = 128
-DIVISOR_OF_MAX = 1 << 24  # the core lists its divisors
-# A node with more is parsed in full each time. A launcher sends about 5 KB at most.
-PROGRESS_BYTES = 8192
-# A launcher sends less: the page that it shares with a worker has 1016 bytes for all facts.
-FACTS_MAX = 64
-FACT_BYTES = 256  # of a name, and of a value
 
 TRAITS_MAX = 64
 TRAIT_BYTES = 128  # of a name, and of a value
 DESCRIPTION_BYTES = 4096  # a longer one is not cached
-WORK_BYTES = 4096  # the same
 
 _UNKNOWN: Description = frozenset()
-_FOR_PEOPLE = frozenset(("startup", "progress"))
-_IDLE = Work()
 
 
 def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "", token: str = "") -> NodeReport:
@@ -149,7 +107,7 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         drain=_drain(state.drain, limits) if state.HasField("drain") else None,
         promise=_promise(state.stop_promise, limits) if state.HasField("stop_promise") else NO_PROMISE,
         reached=_peer_replies(state.peers) if state.HasField("peers") else None,
-        work=_work(state.work) if state.HasField("work") else None,
+        work=read_work(state.work) if state.HasField("work") else None,
         health=_health(state.health) if state.HasField("health") else None,
         description=_description(state.description) if state.HasField("description") else _UNKNOWN,
         paths=_paths(state.paths) if state.HasField("paths") else b"",
@@ -383,28 +341,24 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         pid=min(it.pid, COUNT_MAX),
         idle_s=min(it.idle_ms, NUMBER_MAX) / 1000,
         limit_s=min(it.limit_ms, NUMBER_MAX) / 1000,
-        process_state=_evidence_text(it.process_state),
+        process_state=short_text(it.process_state),
         moves_data=it.moves_data,
-        stack=tuple(_evidence_text(frame) for frame in islice(it.stack, FRAMES_MAX)),
+        stack=tuple(short_text(frame) for frame in islice(it.stack, FRAMES_MAX)),
         collectives=tuple(_collective(call) for call in islice(it.collectives, COLLECTIVES_MAX)),
         answers=it.answers,
-        no_stack=_evidence_text(it.no_stack),
+        no_stack=short_text(it.no_stack),
         is_awaited=it.is_awaited,
         steps=min(it.steps, NUMBER_MAX),
         loader_pid=min(it.loader_pid, COUNT_MAX),
-        waits_for=_evidence_text(it.waits_for),
-        living_threads=tuple(_evidence_text(text) for text in islice(it.living_threads, FRAMES_MAX)),
+        waits_for=short_text(it.waits_for),
+        living_threads=tuple(short_text(text) for text in islice(it.living_threads, FRAMES_MAX)),
         pause=read_pause(it.pause) if it.HasField("pause") else None,
     )
 
 
 def _collective(it: pb.Collective) -> Collective:
     number = min(it.number, NUMBER_MAX)
-    return Collective(group=_evidence_text(it.group), number=number, name=_evidence_text(it.name), pending=it.pending)
-
-
-def _evidence_text(text: str) -> str:
-    return " ".join(text[:FRAME_MAX].splitlines())
+    return Collective(group=short_text(it.group), number=number, name=short_text(it.name), pending=it.pending)
 
 
 def _health(health: pb.Health) -> Health:
@@ -435,226 +389,8 @@ def _health_text(text: str) -> str:
     return cut(text, HEALTH_BYTES, one_line=True)
 
 
-def _work(it: pb.Work) -> Work:
-    """Return the values of a message. Numbers that no worker can report are cut, not refused."""
-    if not it.ByteSize():
-        return _IDLE
-    common = pb.Work()
-    common.CopyFrom(it)
-    common.ClearField("recap")
-    common.ClearField("vitals")
-    data = common.SerializeToString()
-    work = _cached_work(data) if len(data) <= WORK_BYTES else _common_work(common)
-    if it.HasField("recap"):
-        work = replace(work, for_failures=replace(work.for_failures, recap=_recap(it.recap)))
-    if it.vitals.ByteSize():
-        work = replace(work, for_diagnosis=replace(work.for_diagnosis, vitals=_vitals(it.vitals)))
-    return work
-
-
-@functools.lru_cache(maxsize=256)
-def _cached_work(data: bytes) -> Work:
-    return _common_work(pb.Work.FromString(data))
-
-
-def _common_work(it: pb.Work) -> Work:
-    """Return the work without its recap and its vitals. The rest is mostly the same on all nodes of a job."""
-    reached = Reached(min(it.reached.round, NUMBER_MAX), True, min(it.reached.step, NUMBER_MAX))
-    back = min(it.went_back.from_step, NUMBER_MAX), min(it.went_back.to_step, NUMBER_MAX)
-    sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of, it.world_sizes.refused
-    return Work(
-        holds_state=it.holds_state,
-        has_shards=it.has_shards,
-        service=_bounded(ServiceState, it.service) if it.HasField("service") else None,
-        late_seat=_late_seat(it.late_seat) if it.HasField("late_seat") else None,
-        started_nodes=it.started_nodes,
-        program=_bounded(Program, it.program) if it.HasField("program") else None,
-        has_link=it.has_link,
-        for_scaling=ScalingWork(
-            answers=it.answers,
-            busy=cut(it.busy, BUSY_BYTES, one_line=True),
-            saves=it.saves,
-            world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
-            decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.for_scaling.decisions,
-            checkpoints=read_checkpoints(it.checkpoints)
-            if it.HasField("checkpoints")
-            else _IDLE.for_scaling.checkpoints,
-            unsaved=read_unsaved(it),
-        ),
-        for_status=StatusWork(
-            reached=reached if it.HasField("reached") else None,
-            went_back=back if it.HasField("went_back") else None,
-            not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
-            duties=it.duties,
-        ),
-        for_rescue=RescueWork(
-            rescue=Rescue(
-                state=RescueState(it.rescue.state) if 0 <= it.rescue.state <= max(RescueState) else RescueState.NONE,
-                step=min(it.rescue.step, NUMBER_MAX),
-                text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
-                is_local=it.rescue.is_local,
-            ),
-            trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]) if it.trainings else (),
-            rescue_from=cut(it.rescue_from, trainings.PATH_BYTES_MAX, one_line=True),
-            lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
-            continues=it.continues,
-            rescued=Rescued(
-                saved=it.rescued.saved,
-                step=min(it.rescued.step, NUMBER_MAX),
-                why_not=cut(it.rescued.why_not, RESCUE_BYTES, one_line=True),
-                was_tried=it.rescued.was_tried,
-            ),
-            snapshot_nodes=it.snapshot_nodes,
-            ended_round=min(it.ended_round, NUMBER_MAX),
-        ),
-        for_failures=FailuresWork(
-            memo=from_memo(it.memo),
-            begun_round=min(it.begun_round, NUMBER_MAX),
-            pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.for_failures.pauses,
-            late_round=min(it.late_round, NUMBER_MAX),
-        ),
-        for_diagnosis=DiagnosisWork(alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX])),
-    )
-
-
-def _recap(recap: pb.Recap) -> Recap:
-    timeout_s = min(recap.outage_timeout_ms / 1000, DURATION_MAX_S)
-    return Recap(
-        ran_s=min(recap.ran_ms / 1000, DURATION_MAX_S),
-        step=min(recap.step, NUMBER_MAX) if recap.HasField("step") else None,
-        counted_step=min(recap.counted_step, NUMBER_MAX),
-        counts_from_round=recap.counts_from_round,
-        training=recap.training,
-        has_resumed=recap.has_resumed,
-        unfit=cut(recap.unfit, RESCUE_BYTES, one_line=True),
-        is_stranded=recap.is_stranded,
-        late_error=recap.late_error,
-        resize_cost_s=recap.resize_cost_s,
-        blames_slots=recap.blames_slots,
-        no_progress_restarts=recap.no_progress_restarts,
-        outage_timeout_s=timeout_s if recap.HasField("outage_timeout_ms") else None,
-    )
-
-
-def _vitals(vitals: pb.Vitals) -> Vitals:
-    return Vitals(
-        quiet=_bounded(Quiet, vitals.quiet) if vitals.HasField("quiet") else None,
-        speeds=tuple(_bounded(RankSpeed, it) for it in vitals.speeds[:SLOTS_MAX]),
-        refused=tuple(_bounded(RefusedUpdate, it) for it in vitals.refused[:SLOTS_MAX]),
-        sums=tuple(map(_replica_sum, vitals.sums[:SLOTS_MAX])),
-        is_at_risk=vitals.is_at_risk,
-        stall=_bounded(Stall, vitals.stall) if vitals.HasField("stall") else None,
-        has_chaos=vitals.has_chaos,
-        only_dumps=vitals.only_dumps,
-    )
-
-
-def _replica_sum(it: pb.ReplicaSum) -> ReplicaSum:
-    """Each worker has one after each start, and `_bounded` would take several times as long."""
-    return ReplicaSum(rank=it.rank, step=min(it.step, NUMBER_MAX), group=it.group, value=it.value, heals=it.heals)
-
-
-def _bounded(kind: type[S], message: object) -> S:
-    """Return the value with the fields of a message that has only lines of text, shares, counts and flags."""
-
-    def bound(value: str | float) -> str | float:
-        if isinstance(value, str):
-            return cut(value, ALERT_BYTES, one_line=True)
-        return _share(value) if isinstance(value, float) else min(value, NUMBER_MAX)
-
-    return kind(**{name: bound(getattr(message, name)) for name in kind.__struct_fields__})
-
-
-def _share(value: float) -> float:
-    return min(value, 1.0) if value > 0 else 0.0  # also for NaN
-
-
 def _peer_replies(replies: pb.PeerReplies) -> Map[str, bool]:
     """Return whether the node has reached each offer. Raises BadRequest."""
     if (size := replies.ByteSize()) > REPLIES_BYTES:
         raise BadRequest(f"peers has {size} bytes, more than {REPLIES_BYTES}")
     return Map(dict(replies.reached)) if size else Map()
-
-
-def read_end(data: bytes) -> tuple[Progress | None, bytes]:
-    """Return the progress and the serialised Startup at the end of a heartbeat. Raises ValueError for other fields."""
-    if not data:
-        return None, b""
-    try:
-        report = pb.NodeReport.FromString(data) if len(data) <= PROGRESS_BYTES else pb.NodeReport()
-    except DecodeError as error:
-        raise ValueError(error) from None
-    fields = {field.name for field, _ in report.ListFields()}
-    if not fields or not fields <= _FOR_PEOPLE:
-        raise ValueError("other fields than progress have changed")
-    progress = read_progress(report.progress) if "progress" in fields else None
-    return progress, report.startup.SerializeToString() if "startup" in fields else b""
-
-
-def read_progress(it: pb.Progress) -> Progress:
-    """Return the values of a message. Values that no worker can report are cut, not refused."""
-    return Progress(
-        workers=min(it.workers, SLOTS_MAX),
-        step=min(it.step, NUMBER_MAX) if it.HasField("step") else None,
-        idle_s=min(it.idle_ms, NUMBER_MAX) / 1000,
-        step_s=min(it.step_us, NUMBER_MAX) / 1e6,
-        slowest=min(it.slowest_local_rank, SLOTS_MAX),
-        slowest_s=min(it.slowest_step_us, NUMBER_MAX) / 1e6,
-        own=_share(it.own),
-        busiest=min(it.busiest_local_rank, SLOTS_MAX),
-        busiest_own=_share(it.busiest_own),
-        phase=cut(it.phase, FACT_BYTES, one_line=True),
-        facts={
-            cut(name, FACT_BYTES, one_line=True): cut(value, FACT_BYTES, one_line=True)
-            for name, value in islice(it.facts.items(), FACTS_MAX)
-        },
-        tally=read_tally(it.tally) if it.HasField("tally") else None,
-        snapshots=_snapshots(it.snapshots) if it.HasField("snapshots") else None,
-        risk=_risk(it.risk) if it.HasField("risk") else None,
-        counted_steps=min(it.counted_steps, NUMBER_MAX),
-        own_step=min(it.own_step, NUMBER_MAX) if it.HasField("own_step") else None,
-        unsaved=read_unsaved(it),
-        saves_at_stop=it.saves_at_stop,
-    )
-
-
-def _risk(risk: pb.Risk) -> Risk:
-    why = cut(risk.why, RESCUE_BYTES, one_line=True)
-    return Risk(
-        worker=_bounded(Loss, risk.worker),
-        host=_bounded(Loss, risk.host),
-        why=why,
-        interval_ms=min(risk.interval_ms, NUMBER_MAX),
-        cost_us=min(risk.cost_us, NUMBER_MAX),
-    )
-
-
-def _snapshots(it: pb.Snapshots) -> Snapshots:
-    return Snapshots(in_memory=min(it.in_memory, NUMBER_MAX), in_folder=min(it.in_folder, NUMBER_MAX))
-
-
-def read_tally(it: pb.Tally) -> Tally:
-    """Return the values of a message, cut as in `read_progress`."""
-    return Tally(
-        round_uid=it.round_uid[:UID_BYTES],
-        age_s=min(it.age_us, NUMBER_MAX) / 1e6,
-        span_s=min(it.span_us, NUMBER_MAX) / 1e6,
-        worked_s=min(it.worked_us, NUMBER_MAX) / 1e6,
-        phases_s=min(it.phases_us, NUMBER_MAX) / 1e6,
-        rescues_s=min(it.rescues_us, NUMBER_MAX) / 1e6,
-        checkpoints_s=min(it.checkpoints_us, NUMBER_MAX) / 1e6,
-        checkpoints=min(it.checkpoints, NUMBER_MAX),
-        compiled_s=min(it.compiled_us, NUMBER_MAX) / 1e6,
-        least_compiled_s=min(it.least_compiled_us, NUMBER_MAX) / 1e6,
-        shares_snapshots=it.shares_snapshots,
-        intervals=min(it.intervals, NUMBER_MAX),
-        advanced=min(it.advanced, NUMBER_MAX),
-        first_step=min(it.first_step, NUMBER_MAX) if it.HasField("first_step") else None,
-        last_step=min(it.last_step, NUMBER_MAX) if it.HasField("last_step") else None,
-        done=it.done,
-    )
-
-
-def _late_seat(it: pb.LateSeat) -> LateSeat:
-    failure, code = cut(it.failure, RESCUE_BYTES, one_line=True), min(it.exit_code, 255)
-    return LateSeat(is_ready=it.is_ready, failure=failure, exit_code=code, restarts_used=it.restarts_used)

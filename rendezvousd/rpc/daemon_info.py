@@ -10,7 +10,7 @@ from rendezvousd.rpc.status import Context
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 
-class About:
+class DaemonInfoService:
     """Answers GetDaemon, even while another daemon leads."""
 
     def __init__(

@@ -18,7 +18,7 @@ HEALTH = "grpc.health.v1.Health"
 LIVENESS = "liveness"
 
 
-class Health:
+class HealthService:
     """All names are SERVING while this daemon leads, and LIVENESS always is."""
 
     def __init__(self) -> None:

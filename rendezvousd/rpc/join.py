@@ -30,7 +30,8 @@ from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.batches import Batches
-from rendezvousd.rpc.convert import read_end, read_report, read_tally
+from rendezvousd.rpc.convert import read_report
+from rendezvousd.rpc.convert_progress import read_end, read_tally
 from rendezvousd.rpc.own_jobs import CALLER
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer

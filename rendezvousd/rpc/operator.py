@@ -32,7 +32,9 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-Change: TypeAlias = pb.LeaveRequest | pb.RemoveNodeRequest | pb.RestartRequest | pb.CloseRequest | pb.SetOptionsRequest
+ChangeRequest: TypeAlias = (
+    pb.LeaveRequest | pb.RemoveNodeRequest | pb.RestartRequest | pb.CloseRequest | pb.SetOptionsRequest
+)
 
 # Watchers of one job at a time. Each receives a view of all nodes after every change.
 WATCHERS_MAX = 64
@@ -217,7 +219,7 @@ def _caller(context: Context) -> str:
     return f"an operator at {peer_host(context.peer()) or 'this host'}"
 
 
-def _log_call(context: Context, method: str, request: Change, what: str = "") -> None:
+def _log_call(context: Context, method: str, request: ChangeRequest, what: str = "") -> None:
     reason = f": {cut(request.reason, REASON_SHOWN_MAX, one_line=True)}" if request.reason else ""
     log.info("%s calls %s%s%s", real_peer(context.peer()), method, what, reason, extra={"run_id": request.run_id})
 

@@ -21,7 +21,7 @@ from rendezvousd.rpc.shared_port import peer_host, peer_port
 from rendezvousd.rpc.status import Context
 from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
 
-Refusal: TypeAlias = tuple[grpc.StatusCode, str]
+Denial: TypeAlias = tuple[grpc.StatusCode, str]
 
 OPEN = ("grpc.health.v1.Health",)  # probes, and gRPC's own health checks, have no token
 READING = ("GetAccounts", "GetJob", "GetStartups", "ListJobs", "WatchJob", "WatchEvents")
@@ -43,9 +43,9 @@ class _OpenCall:
             self._certificate = _certificate(context)
         self._task = asyncio.current_task()
         self.run_id: str | None = None  # None: the call is not about jobs, or it is not known yet; empty: all jobs
-        self.refusal: Refusal | None = None  # why it was ended
+        self.refusal: Denial | None = None  # why it was ended
 
-    def check(self) -> Refusal | None:
+    def check(self) -> Denial | None:
         """Return why the call is not allowed now. None: it is."""
         grant = self._grant()
         if grant is None:
@@ -80,7 +80,7 @@ class _OpenCall:
             return self._tokens.find(self._secret)
         return None if self._certificate is None else self._tokens.find_certificate(*self._certificate)
 
-    def end(self, refusal: Refusal) -> None:
+    def end(self, refusal: Denial) -> None:
         """End the call with this reason."""
         if self.refusal is None and self._task is not None:
             self.refusal = refusal
@@ -113,7 +113,7 @@ def token_name() -> str:
     return "" if call is None else call.token_name
 
 
-def refusal_of_open_call() -> Refusal | None:
+def refusal_of_open_call() -> Denial | None:
     """Return why the current call was cancelled, if its token or certificate no longer allows it."""
     call = CALL.get()
     return None if call is None else call.refusal
@@ -141,7 +141,7 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._tokens = tokens
         self._open: set[_OpenCall] = set()
 
-    def look(self, method: str, context: Context) -> tuple[str, Refusal | None]:
+    def look(self, method: str, context: Context) -> tuple[str, Denial | None]:
         """Return the name of the caller's token, and why it may not call this method. The request is not known yet."""
         roles = needed(method)
         if not roles:

@@ -10,7 +10,7 @@ import grpc
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.node_leases import PING_TIMEOUT_S
-from rendezvousd.rpc.daemon_info import About
+from rendezvousd.rpc.daemon_info import DaemonInfoService
 from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
@@ -54,7 +54,7 @@ def server_options(limits: Limits, connections: int) -> list[tuple[str, int]]:
 def handlers(
     streams: RendezvousStreams,
     operator: OperatorService,
-    about: About,
+    about: DaemonInfoService,
     events: EventStreams,
     claim_report: Callable[..., Awaitable[pb.ClaimReportReply]],
     logs: LogCalls,

@@ -25,7 +25,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
-from rendezvousd.common.pauses import PHASES_MAX, PLACES_MAX, LongestPause, Pause, Pauses, StoppedPause
+from rendezvousd.common.pauses import PHASES_MAX, PLACES_MAX, LongestPause, Pauses, StoppedPause, WorkerPause
 from rendezvousd.common.text import one_line
 from rendezvousd.common.vitals import Alert, Description, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -174,9 +174,9 @@ def pauses_pb(pauses: Pauses) -> pb.Pauses:
     return pb.Pauses(**to_builtins(pauses))
 
 
-def read_pause(message: pb.Pause) -> Pause:
+def read_pause(message: pb.Pause) -> WorkerPause:
     step = message.step if message.HasField("step") else None
-    return Pause(step=step, place=message.place, is_long=message.is_long, works=message.works)
+    return WorkerPause(step=step, place=message.place, is_long=message.is_long, works=message.works)
 
 
 def read_pauses(message: pb.Pauses) -> Pauses:

@@ -26,6 +26,7 @@ FORMATS = {
         timeline_records.VERSION,
     ),
 }
+RENAMED = {"TimeCorrections": "Ledger"}  # formats.txt has the names of the classes in its release. No record has them
 HAS_STATE_FOLDER = find_spec("rendezvousd.backends.local_file") is not None  # 0.12 has none, and stores no accounts
 if HAS_STATE_FOLDER:
     from rendezvousd.backends import local_file
@@ -53,7 +54,8 @@ def stored():
         yield from database()
     for what, (types, (major, newest)) in FORMATS.items():
         yield from (f"version {what} {major}.{minor}" for minor in range(newest + 1))
-        for name, it in msgspec.json.schema_components(types)[1].items():
+        for class_name, it in msgspec.json.schema_components(types)[1].items():
+            name = RENAMED.get(class_name, class_name)
             yield from (f"stored {what} {name}.{key}" for key in (*it.get("properties", ()), *it.get("enum", ())))
             yield f"stored {what} {name} requires ({', '.join(it.get('required', ()))})"
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.backends.etcd_endpoint import Method
-from rendezvousd.backends.etcd_errors import EtcdError, Trouble
+from rendezvousd.backends.etcd_errors import EtcdError, EtcdTrouble
 from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.support.ports import free_ports
@@ -270,7 +270,7 @@ async def failing(client: EtcdClient, request: pb.TxnRequest) -> EtcdError:
     raise AssertionError("it did not fail")
 
 
-async def trouble(client: EtcdClient, wanted: Trouble, words: str = "") -> None:
+async def trouble(client: EtcdClient, wanted: EtcdTrouble, words: str = "") -> None:
     """Call until the client reports this trouble."""
     deadline = asyncio.get_running_loop().time() + PATIENCE_S
     while client.health.trouble is not wanted or words not in client.health.describe():

@@ -61,7 +61,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.events import Event, NodeRemoved, NodeReported, OptionsChanged, TimePassed
-from rendezvousd.core.failures.ledger import PASSING_NAN, Kind
+from rendezvousd.core.failures.ledger import PASSING_NAN, FaultKind
 from rendezvousd.core.job import Job
 from rendezvousd.core.machine import step, wakes_at
 from rendezvousd.core.membership import shape
@@ -219,7 +219,7 @@ class InvariantChecker(ReportRecords):
         passing = sum(
             fault.host.name == cause.name and fault.error == PASSING_NAN for fault in after.failures.hosts.faults
         )
-        has_erred = self._faults(after, cause.name, Kind.NUMBERS) + passing > 1 and self._ready_strangers(
+        has_erred = self._faults(after, cause.name, FaultKind.NUMBERS) + passing > 1 and self._ready_strangers(
             self.record.uid
         )
         assert is_odd or is_slow or has_erred
@@ -361,7 +361,7 @@ class InvariantChecker(ReportRecords):
                 continue
             name = self.words[uid].name
             is_suspect = any(retry and retry.suspect and retry.suspect.name == name for retry in retries)
-            if self._faults(before, name, Kind.NUMBERS, Kind.SLOW) or is_suspect:
+            if self._faults(before, name, FaultKind.NUMBERS, FaultKind.SLOW) or is_suspect:
                 continue
             assert before.spec.unit > 1 or before.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members
@@ -369,7 +369,7 @@ class InvariantChecker(ReportRecords):
                 rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
             assert not rivals, f"member {uid} is a spare, and a newcomer has a seat that it could have"
 
-    def _faults(self, job: Job, name: str, *kinds: Kind) -> int:
+    def _faults(self, job: Job, name: str, *kinds: FaultKind) -> int:
         return sum(fault.host.name == name and fault.kind in kinds for fault in job.failures.hosts.faults)
 
     def _is_unfit(self, uid: NodeUid) -> bool:

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Sequence
 
 from rendezvousd.common import aio
-from rendezvousd.common.paths import Path, Result, Trouble
+from rendezvousd.common.paths import Path, PathTrouble, Result
 
 MESSAGE = bytes(64 << 10)  # several packets, also with jumbo frames
 STEP_S = 3.2  # for each step of an exchange; Linux has sent a lost SYN again after 1 s and 3 s
@@ -23,16 +23,16 @@ _QUESTION = "?"
 
 async def exchange(path: Path, key: str, own_key: str, libraries: Sequence[str], step_s: float = STEP_S) -> Result:
     """Return what has come of one exchange with the launcher that has this path and this key."""
-    late, writer = Trouble.NO_ANSWER, None
+    late, writer = PathTrouble.NO_ANSWER, None
     try:
         async with aio.timeout(step_s):
             reader, writer = await asyncio.open_connection(path.address, path.port, flags=socket.AI_NUMERICHOST)
-        late = Trouble.NONE  # the kernel has accepted the connection, and the launcher may only be busy
+        late = PathTrouble.NONE  # the kernel has accepted the connection, and the launcher may only be busy
         async with aio.timeout(step_s):
             writer.write(" ".join((key, own_key, *libraries)).encode() + _BYTE)
             if await reader.readexactly(1) != _BYTE:
-                return Result(Trouble.STRANGER)
-        late = Trouble.LARGE
+                return Result(PathTrouble.STRANGER)
+        late = PathTrouble.LARGE
         async with aio.timeout(step_s):
             writer.write(MESSAGE)
             await reader.readexactly(len(MESSAGE))
@@ -42,9 +42,11 @@ async def exchange(path: Path, key: str, own_key: str, libraries: Sequence[str],
         return Result(late)
     except (OSError, EOFError, ValueError) as error:
         if writer is not None:
-            return Result(Trouble.STRANGER if late is Trouble.NONE else Trouble.NONE)  # the latter has just ended
+            return Result(
+                PathTrouble.STRANGER if late is PathTrouble.NONE else PathTrouble.NONE
+            )  # the latter has just ended
         number = getattr(error, "errno", None) or 0
-        return Result(Trouble.REFUSED, os.strerror(number) if number > 0 else "not an address")
+        return Result(PathTrouble.REFUSED, os.strerror(number) if number > 0 else "not an address")
     finally:
         if writer is not None:
             writer.transport.abort()

@@ -19,7 +19,7 @@ from rendezvousd.common.model import Collective, WorkerEvidence
 AHEAD_CHECKS = 2
 
 
-class Seen(Struct, frozen=True):
+class AwaitedWorker(Struct, frozen=True):
     """Where the last check has found a worker that others may wait for."""
 
     at: float
@@ -30,13 +30,17 @@ class Seen(Struct, frozen=True):
     working: WorkerEvidence | None = None  # its evidence, if that has shown work
 
 
-def of_this_wait(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Mapping[int, Seen]:
+def of_this_wait(
+    workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
+) -> Mapping[int, AwaitedWorker]:
     """Return what the last check has found, unless all workers have made progress since."""
     idle_s = max((it.idle_s for it in workers if it.idle_s >= it.limit_s > 0), default=0.0)
     return {rank: it for rank, it in before.items() if it.at > now - idle_s}
 
 
-def with_missing(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> list[WorkerEvidence]:
+def with_missing(
+    workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
+) -> list[WorkerEvidence]:
     """Return the workers, with the last evidence of those that had work and whose node has not replied in time.
 
     A long pause has many checks, and a node that writes a checkpoint may be late for one.
@@ -51,18 +55,22 @@ def with_missing(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], 
     return [latest(worker) for worker in workers]
 
 
-def remember(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Map[int, Seen]:
+def remember(
+    workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
+) -> Map[int, AwaitedWorker]:
     """Return the workers that others may wait for, by rank."""
     found = {}
     for it in workers:
         if it.is_awaited:
             last = before.get(it.rank)
             ahead = 0 if last is None else last.ahead + (it.steps > last.steps)
-            found[it.rank] = Seen(now, it.steps, it.collectives, it.stack, ahead, it if it.works else None)
+            found[it.rank] = AwaitedWorker(now, it.steps, it.collectives, it.stack, ahead, it if it.works else None)
     return Map(found)
 
 
-def excuse_s(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], seen: Mapping[int, Seen]) -> float | None:
+def excuse_s(
+    workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], seen: Mapping[int, AwaitedWorker]
+) -> float | None:
     """Return how much longer the other workers may wait, in seconds. None: no worker explains their wait."""
     left_s = [
         it.limit_s - it.idle_s if it.limit_s else float("inf")
@@ -72,7 +80,7 @@ def excuse_s(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], seen
     return max((it for it in left_s if it > 0), default=None)
 
 
-def _works(worker: WorkerEvidence, last: Seen | None, now: Seen) -> bool:
+def _works(worker: WorkerEvidence, last: AwaitedWorker | None, now: AwaitedWorker) -> bool:
     if now.ahead >= AHEAD_CHECKS:
         return False
     if worker.works:

@@ -25,7 +25,7 @@ _BARRIERS = ("barrier", "monitored_barrier")
 _PAIRED = ("send", "recv")  # their ranks are at different lines by design
 
 
-class Place(Struct, frozen=True):
+class CallSite(Struct, frozen=True):
     call: str  # the collective, or else the function; empty: unknown
     line: str  # in the user's own code, as "train.py:31"; empty: unknown
     is_in_step: bool  # in the forward or backward pass of DDP or FSDP
@@ -72,7 +72,7 @@ def _pending(worker: WorkerEvidence) -> set[tuple[str, str]]:
     return {(call.group, call.name) for call in worker.collectives if call.pending and call.name}
 
 
-def _by_place(workers: Sequence[WorkerEvidence]) -> dict[Place, list[int]]:
+def _by_place(workers: Sequence[WorkerEvidence]) -> dict[CallSite, list[int]]:
     """Return the ranks at each known place, the rarest first."""
     groups = defaultdict(list)
     for worker in sorted(workers, key=lambda worker: worker.rank):
@@ -81,7 +81,7 @@ def _by_place(workers: Sequence[WorkerEvidence]) -> dict[Place, list[int]]:
     return dict(sorted(groups.items(), key=lambda group: len(group[1])))
 
 
-def _place_of(worker: WorkerEvidence) -> Place:
+def _place_of(worker: WorkerEvidence) -> CallSite:
     inner = list(takewhile(lambda frame: not is_own(frame) or _is_collective(frame), worker.stack))
     functions = [function_of(frame) for frame in inner]
     outside = (frame for frame in worker.stack if "/torch/" not in frame)  # the script may be an installed package
@@ -96,14 +96,14 @@ def _place_of(worker: WorkerEvidence) -> Place:
     if not worker.waits and function_of(own) != "<module>":
         calls.append(function_of(own))
     line = own.partition(" (")[2].removesuffix(")").rpartition("/")[2]
-    return Place(calls[0] if calls else "", line, is_in_step, worker.waits or is_in_step)
+    return CallSite(calls[0] if calls else "", line, is_in_step, worker.waits or is_in_step)
 
 
 def _is_collective(frame: str) -> bool:
     return any(file in frame for file in COLLECTIVE_FILES)
 
 
-def _text(place: Place, ranks: list[int]) -> str:
+def _text(place: CallSite, ranks: list[int]) -> str:
     words = [f"rank {ranks[0]} is" if len(ranks) == 1 else f"ranks {ranges(ranks)} are"]
     if place.call or place.waits:
         words.append(f"in {place.call or 'a collective'}")
@@ -112,7 +112,7 @@ def _text(place: Place, ranks: list[int]) -> str:
     return " ".join(words)
 
 
-def _cure(groups: dict[Place, list[int]]) -> str:
+def _cure(groups: dict[CallSite, list[int]]) -> str:
     """Return one sentence about the usual mistake that the places of all ranks show. Empty: they show none."""
     if absent := [ranks for place, ranks in groups.items() if not place.waits]:
         return RANK_0 if absent == [[0]] and len(groups) > 1 else ""
@@ -129,13 +129,13 @@ def _cure(groups: dict[Place, list[int]]) -> str:
     return _only(alone[0], groups[alone[0]][0]) if alone else ""
 
 
-def _beside_step(place: Place, ranks: list[int]) -> str:
+def _beside_step(place: CallSite, ranks: list[int]) -> str:
     """Return the cure if these ranks wait outside of a step, and all others in one. Scripts single out only rank 0."""
     if not place.line:
         return ""
     return _only(place, 0) if ranks == [0] else BATCHES
 
 
-def _only(place: Place, rank: int) -> str:
+def _only(place: CallSite, rank: int) -> str:
     """Any collective but a gather also ends steps and epochs."""
     return (ONE_RANK if "gather" in place.call else EITHER).format(rank=rank)

@@ -14,7 +14,7 @@ from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.diagnosis.state import Repair
 from rendezvousd.core.diagnosis.stragglers import EXCESS
 from rendezvousd.core.failures import bad_hosts, spares
-from rendezvousd.core.failures.ledger import Kind
+from rendezvousd.core.failures.ledger import FaultKind
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.round import Round
@@ -95,8 +95,8 @@ def _swap(job: Job, uid: NodeUid, now: float) -> Job:
     node = job.nodes.get(uid)
     if node is None:
         return job
-    if not any(fault.kind is Kind.SLOW for fault in job.failures.hosts.of(node.key)):
-        job = bad_hosts.add(job, node.key, Kind.SLOW, "a slow probe", now)
+    if not any(fault.kind is FaultKind.SLOW for fault in job.failures.hosts.of(node.key)):
+        job = bad_hosts.add(job, node.key, FaultKind.SLOW, "a slow probe", now)
     if node.work is None or node.work.rescue_state is not RescueState.ARMED:
         return job
     if job.case_of(node) is None or not spares.has_spare_for(job, node):

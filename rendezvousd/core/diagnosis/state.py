@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
 from rendezvousd.core.durability import InHistory, Transient
-from rendezvousd.core.membership.host import Host
+from rendezvousd.core.membership.host import HostKey
 
 
 class Repair(Struct, frozen=True):
@@ -57,7 +57,7 @@ class Retry(Struct, frozen=True, kw_only=True):
     step: int
     origins: tuple[RefusedUpdate, ...]
     where: str  # their ranks and nodes, for people
-    suspect: Host | None  # of the only node among them
+    suspect: HostKey | None  # of the only node among them
     attempts: int
     is_passed: bool = False  # workers have reported a later step since
     is_left: bool = False  # to the script, because a worker has got such gradients again
@@ -66,7 +66,7 @@ class Retry(Struct, frozen=True, kw_only=True):
         """Return whether a fault in this step may be the same one. A check after unsaved steps names their last one."""
         return step == self.step or (step < self.step and self.is_left and not self.origins)
 
-    def replaces(self, host: Host) -> bool:
+    def replaces(self, host: HostKey) -> bool:
         """Return whether a spare makes the next attempt in the place of this host."""
         return self.attempts > 1 and not self.is_passed and self.suspect == host
 

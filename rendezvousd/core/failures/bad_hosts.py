@@ -13,13 +13,13 @@ from rendezvousd.common.text import one_line
 from rendezvousd.common.verdicts import LONG_ROUND_S
 from rendezvousd.common.vitals import BAD_NODE
 from rendezvousd.core.diagnosis import alerts
-from rendezvousd.core.failures.ledger import Fault, Kind, Ledger, Outlasted, Standing
+from rendezvousd.core.failures.ledger import Fault, FaultKind, FaultLedger, Outlasted, Standing
 from rendezvousd.core.failures.standing import is_in_window, standing
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
 from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.core.membership.counts import update_node
-from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.host import HostKey, SitOut
 from rendezvousd.core.membership.lease_math import pause_s
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.round import Round
@@ -37,7 +37,7 @@ def shortened(text: str) -> str:
     return data.decode() if len(data) <= TEXT_BYTES else data[:TEXT_BYTES].decode(errors="ignore") + "..."
 
 
-def add(job: Job, host: Host, kind: Kind, text: str, now: float) -> Job:
+def add(job: Job, host: HostKey, kind: FaultKind, text: str, now: float) -> Job:
     """Return the job after a detector has measured a fault of this host."""
     fault = Fault(host=host, kind=kind, round=job.watermark.round, text=shortened(text))
     return review(job, job.failures.hosts.aged(now).append(fault), now)
@@ -50,7 +50,7 @@ def withdraw(job: Job, faults: list[Fault], why: str, now: float) -> Job:
     )
 
 
-def review(job: Job, ledger: Ledger, now: float, refuted: Mapping[Host, str] | None = None) -> Job:
+def review(job: Job, ledger: FaultLedger, now: float, refuted: Mapping[HostKey, str] | None = None) -> Job:
     """Return the job with this ledger, its standings, and an alert for each change. `refuted`: why hosts are sound."""
     ledger = _evaluated(job, ledger, now)
     cleared = list(ledger.cleared)
@@ -74,7 +74,7 @@ def review(job: Job, ledger: Ledger, now: float, refuted: Mapping[Host, str] | N
     return replace(job, failures=replace(job.failures, hosts=replace(ledger, cleared=tuple(cleared[-CASES_MAX:]))))
 
 
-def has_room(job: Job, *hosts: Host) -> bool:
+def has_room(job: Job, *hosts: HostKey) -> bool:
     """Return whether the limit on verdicts allows one for each of these hosts."""
     return len({*hosts, *(case.fault.host for case in job.failures.hosts.cases if _is_limited(case))}) <= _limit(job)
 
@@ -94,7 +94,7 @@ def _is_news(old: Standing | None, new: Standing) -> bool:
     return new.verdict.is_confirmed and not old.verdict.is_confirmed
 
 
-def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
+def _evaluated(job: Job, ledger: FaultLedger, now: float) -> FaultLedger:
     """Return the ledger with the standings at this instant. Hosts beyond the limit on verdicts stay suspects."""
     ledger = ledger.aged(now)
     ledger = replace(ledger, faults=tuple(filter(is_in_window, ledger.faults)))
@@ -116,7 +116,7 @@ def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
 # ------------------------------------------------------------------------------------------- other launchers
 
 
-def adopt(job: Job, kept: Ledger, number: int, now: float) -> Job:
+def adopt(job: Job, kept: FaultLedger, number: int, now: float) -> Job:
     """Return the job with the ledger that a node has kept of the rounds up to this one. Its standings are no news."""
     known = {(fault.host.name, fault.round) for fault in kept.faults}
     faults = list(replace(kept, at=job.began_at).aged(now).faults)
@@ -125,11 +125,11 @@ def adopt(job: Job, kept: Ledger, number: int, now: float) -> Job:
         for fault in job.failures.hosts.aged(now).faults
         if fault.round > number or (fault.is_in_row and (fault.host.name, fault.round) not in known)
     )
-    ledger = reduce(Ledger.append, faults, Ledger(at=now, cleared=kept.cleared))
+    ledger = reduce(FaultLedger.append, faults, FaultLedger(at=now, cleared=kept.cleared))
     return replace(job, failures=replace(job.failures, hosts=_evaluated(job, ledger, now)))
 
 
-def is_named(host: Host, node: Node) -> bool:
+def is_named(host: HostKey, node: Node) -> bool:
     """Return whether this record has the node's name, and no other machine."""
     return host.name == node.name and host.machine in ("", node.machine)
 
@@ -173,7 +173,7 @@ def with_pause(job: Job, node: Node, now: float) -> Node:
     return node
 
 
-def end_pauses_of(job: Job, hosts: Container[Host], now: float) -> Job:
+def end_pauses_of(job: Job, hosts: Container[HostKey], now: float) -> Job:
     """Return the job in which these hosts no longer sit out for failed workers."""
     for node in list(job.nodes.values()):
         if node.cooling_until_at is not None and node.sits_out is not SitOut.UNREACHABLE and node.key in hosts:
@@ -203,7 +203,7 @@ def settle(job: Job, now: float) -> Job:
     for case in job.failures.hosts.cases:
         if job.round is not None and _is_tested(job, case) and _is_outlasted(job, job.round, case, now):
             return settle(_conclude(job, job.round, case, now), now)
-        if case.fault.kind is Kind.NO_START and not case.fault.outlasted and _has_waited_in_vain(job):
+        if case.fault.kind is FaultKind.NO_START and not case.fault.outlasted and _has_waited_in_vain(job):
             return settle(
                 review(job, job.failures.hosts.amend([case.fault], outlasted=Outlasted.WITHOUT_RANKS), now), now
             )
@@ -233,12 +233,12 @@ def _is_tested(job: Job, case: Standing) -> bool:
 
 def _outlasted_at(job: Job, round_: Round, case: Standing) -> float:
     assert case.outlasted_after_s is not None
-    awaits_step = case.fault.kind is Kind.NO_START and job.failures.streak.has_steps
+    awaits_step = case.fault.kind is FaultKind.NO_START and job.failures.streak.has_steps
     return round_.sealed_at + case.outlasted_after_s + (LONG_ROUND_S if awaits_step else 0.0)
 
 
 def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
-    is_of_start = case.fault.kind is Kind.NO_START
+    is_of_start = case.fault.kind is FaultKind.NO_START
     if job.ending is not None:
         has_succeeded = job.ending.outcome is Outcome.SUCCEEDED
         return is_of_start and has_succeeded and job.ending.at - round_.sealed_at >= case.fault.ran_s
@@ -253,8 +253,8 @@ def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
     record = job.failures.hosts.of(host)
     if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):
         outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.index) else Outlasted.WITHOUT_RANKS
-    elif case.fault.kind is Kind.NO_START:
-        starts = [fault for fault in record if fault.kind is Kind.NO_START or fault.error == case.fault.error]
+    elif case.fault.kind is FaultKind.NO_START:
+        starts = [fault for fault in record if fault.kind is FaultKind.NO_START or fault.error == case.fault.error]
         return withdraw(job, starts, "its workers start again", now)
     else:
         outlasted = Outlasted.HERE

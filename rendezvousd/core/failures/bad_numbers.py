@@ -13,10 +13,10 @@ from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Aler
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.diagnosis.state import Repair, Retry
 from rendezvousd.core.failures import bad_hosts, round_faults, spares
-from rendezvousd.core.failures.ledger import PASSING_NAN, Kind
+from rendezvousd.core.failures.ledger import PASSING_NAN, FaultKind
 from rendezvousd.core.job import Examined, Job
 from rendezvousd.core.membership.cause import Cause
-from rendezvousd.core.membership.host import Host
+from rendezvousd.core.membership.host import HostKey
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.round import Round
 
@@ -113,16 +113,16 @@ def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
     return job.nodes.get(uids.pop()) if len(uids) == 1 else None
 
 
-def _count_faults(job: Job, host: Host, retry: Retry, now: float) -> Job:
+def _count_faults(job: Job, host: HostKey, retry: Retry, now: float) -> Job:
     """Return the job in which this host is known to have computed bad numbers in each attempt of a step."""
     if retry.attempts == 1:
         job = round_faults.enter_passing_nan(job, host, retry.round, retry.step, now)
     else:
         for _ in range(retry.attempts):
-            job = bad_hosts.add(job, host, Kind.NUMBERS, f"step {retry.step}", now)
+            job = bad_hosts.add(job, host, FaultKind.NUMBERS, f"step {retry.step}", now)
     case = job.failures.hosts.case_of(host)
     node = next((member for member in job.nodes.values() if member.member and member.key == host), None)
-    count = sum(fault.kind is Kind.NUMBERS or fault.error == PASSING_NAN for fault in job.failures.hosts.of(host))
+    count = sum(fault.kind is FaultKind.NUMBERS or fault.error == PASSING_NAN for fault in job.failures.hosts.of(host))
     if case is None or count < 2 or node is None or job.round is None or job.round.done:
         return job
     # Without a rescue, a swap would cost all steps since the last checkpoint.

@@ -16,17 +16,17 @@ from msgspec.structs import replace
 from rendezvousd.common.hosts import BadHost
 from rendezvousd.common.verdicts import error_of
 from rendezvousd.core.failures.streak import Count, Digest, Seconds
-from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.host import HostKey, SitOut
 
 BYTES_MAX = 10240  # each node gets the ledger in its memo. This is enough for 40 to 100 faults, by their texts
 HOST_FAULTS_MAX = 20  # a host that fails in a loop must not displace the others
 PASSING_NAN = error_of("passing NaN")  # the error of a NaN that has not returned
 
 
-MOST_NODES = Host("")
+MOST_NODES = HostKey("")
 
 
-class Kind(enum.IntEnum):
+class FaultKind(enum.IntEnum):
     """The kind of a fault. The memo has these numbers."""
 
     UNCLEAR = 0  # a failure that may have another reason, such as an outage
@@ -50,8 +50,8 @@ class Outlasted(enum.IntEnum):
 class Fault(Struct, frozen=True, kw_only=True, array_like=True):
     """One observation against a host. New fields go to the end, because the memo has them by position."""
 
-    host: Host
-    kind: Kind
+    host: HostKey
+    kind: FaultKind
     round: Count
     text: str = ""  # for people. Only a host's newest fault of each kind keeps it
     error: Digest = 0  # by `error_of`; 0: a kill from outside
@@ -76,7 +76,7 @@ class Fault(Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def sit_out(self) -> SitOut:
         """The reason to show while its host sits out for this fault."""
-        return SitOut.SPAWN if self.is_spawn or self.kind is Kind.NO_START else SitOut.FAILING
+        return SitOut.SPAWN if self.is_spawn or self.kind is FaultKind.NO_START else SitOut.FAILING
 
 
 class Standing(Struct, frozen=True, kw_only=True):
@@ -85,36 +85,36 @@ class Standing(Struct, frozen=True, kw_only=True):
     verdict: BadHost
     fault: Fault  # the newest one behind the verdict
     severity: float  # of two hosts, the one with the greater value sits out
-    lasts_s: float  # from `Ledger.at`
+    lasts_s: float  # from `FaultLedger.at`
     outlasted_after_s: float | None = None  # the length of a round that outlasts the fault; None: no round can
 
 
-class Ledger(Struct, frozen=True, kw_only=True):
+class FaultLedger(Struct, frozen=True, kw_only=True):
     faults: tuple[Fault, ...] = ()  # the newest last
     at: float = 0.0  # the instant at which the ages of the faults hold
     # bad_hosts.review derives these two:
     cases: tuple[Standing, ...] = ()
     cleared: tuple[str, ...] = ()  # as in Hosts
 
-    def of(self, host: Host) -> list[Fault]:
+    def of(self, host: HostKey) -> list[Fault]:
         return [fault for fault in self.faults if fault.host == host]
 
-    def by_host(self) -> dict[Host, list[Fault]]:
-        records: dict[Host, list[Fault]] = {}
+    def by_host(self) -> dict[HostKey, list[Fault]]:
+        records: dict[HostKey, list[Fault]] = {}
         for fault in self.faults:
             if fault.host != MOST_NODES:
                 records.setdefault(fault.host, []).append(fault)
         return records
 
-    def case_of(self, host: Host) -> Standing | None:
+    def case_of(self, host: HostKey) -> Standing | None:
         return next((case for case in self.cases if case.fault.host == host), None)
 
-    def aged(self, now: float) -> Ledger:
+    def aged(self, now: float) -> FaultLedger:
         passed_s = max(0.0, now - self.at)
         faults = tuple(replace(fault, age_s=fault.age_s + passed_s) for fault in self.faults)
         return replace(self, faults=faults, at=now)
 
-    def append(self, new: Fault) -> Ledger:
+    def append(self, new: Fault) -> FaultLedger:
         """Return the ledger with this fault. If it is full, the oldest faults of sound hosts go first."""
         faults = [
             replace(fault, text="") if fault.host == new.host and fault.kind is new.kind else fault
@@ -132,10 +132,10 @@ class Ledger(Struct, frozen=True, kw_only=True):
         case = self.case_of(fault.host)
         return 0.0 if case is None else case.severity
 
-    def amend(self, faults: Collection[Fault], **changes: object) -> Ledger:
+    def amend(self, faults: Collection[Fault], **changes: object) -> FaultLedger:
         """Return the ledger in which these faults have other values."""
         amended = (replace(fault, **changes) if fault in faults else fault for fault in self.faults)
         return replace(self, faults=tuple(amended))
 
-    def without(self, faults: Collection[Fault]) -> Ledger:
+    def without(self, faults: Collection[Fault]) -> FaultLedger:
         return replace(self, faults=tuple(fault for fault in self.faults if fault not in faults))

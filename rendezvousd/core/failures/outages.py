@@ -17,7 +17,7 @@ PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 60.0
 
 
-class Decision(Struct, frozen=True):
+class OutageDecision(Struct, frozen=True):
     outage: Outage | None
     was_try: bool = False  # the failure is free
     pause_s: float = 0.0
@@ -42,7 +42,7 @@ def is_over(streak: Streak, end: RoundEnd) -> bool:
     return streak.outage is None or end.ran_s >= min(LONG_ROUND_S, streak.outage.timeout_s)
 
 
-def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -> Decision:
+def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -> OutageDecision:
     """Return what follows from a round. `outage`: None if it is over. `limit_s`: the timeout of a new outage.
 
     Rule "Outage": A failure is followed by a restart at once. If the next rounds fail by themselves without a new step,
@@ -54,11 +54,11 @@ def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -
     """
     if outage is None:
         begins = end.is_failure and limit_s > 0
-        return Decision(Outage(began_s=age_s, timeout_s=limit_s) if begins else None)
+        return OutageDecision(Outage(began_s=age_s, timeout_s=limit_s) if begins else None)
     lasted_s = age_s - outage.began_s
     left_s = outage.timeout_s - lasted_s
     if not (outage.is_open and end.error):
-        return Decision(replace(outage, is_open=outage.is_open and left_s > 0))
+        return OutageDecision(replace(outage, is_open=outage.is_open and left_s > 0))
     tries_spare = end.has_spare and not outage.has_tried_spare
     pause_s = min(max(PAUSE_MIN_S, PAUSE_SHARE * lasted_s), PAUSE_MAX_S, max(0.0, left_s))
     if tries_spare or end.sits_out:
@@ -69,4 +69,4 @@ def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -
         tries=outage.tries + 1,
         has_tried_spare=outage.has_tried_spare or tries_spare,
     )
-    return Decision(outage, was_try=True, pause_s=pause_s, tries_spare=tries_spare)
+    return OutageDecision(outage, was_try=True, pause_s=pause_s, tries_spare=tries_spare)

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from rendezvousd.common.text import NAMES_MAX, exception_at, headline, listed
 from rendezvousd.common.torch_errors import OF_A_HOST
 from rendezvousd.core.failures import bad_hosts, culprits
-from rendezvousd.core.failures.ledger import Kind, Ledger
+from rendezvousd.core.failures.ledger import FaultKind, FaultLedger
 from rendezvousd.core.failures.streak import Sighting, Streak
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import Cause, CauseKind
-from rendezvousd.core.membership.host import Host
+from rendezvousd.core.membership.host import HostKey
 from rendezvousd.core.round import Round
 
 SIGHTINGS_MAX = 4
@@ -81,10 +81,10 @@ def may_clear(streak: Streak, machines: tuple[str, ...]) -> bool:
     return any((machine or name) in machines for name, machine in last.hosts)
 
 
-def excuse(ledger: Ledger, sighting: Sighting) -> tuple[Ledger, dict[Host, str]]:
+def excuse(ledger: FaultLedger, sighting: Sighting) -> tuple[FaultLedger, dict[HostKey, str]]:
     """Return the ledger without the faults that this error has caused, and the hosts that it clears."""
-    hosts = {Host(name, machine) for name, machine in sighting.hosts}
-    kinds = (Kind.UNCLEAR, Kind.ERROR, Kind.NO_START)
+    hosts = {HostKey(name, machine) for name, machine in sighting.hosts}
+    kinds = (FaultKind.UNCLEAR, FaultKind.ERROR, FaultKind.NO_START)
     faults = [old for old in ledger.faults if old.error == sighting.error and old.host in hosts and old.kind in kinds]
     return ledger.without(faults), {fault.host: FOLLOWS_STEP for fault in faults}
 

@@ -12,12 +12,12 @@ from rendezvousd.common.model import OOM
 from rendezvousd.common.text import headline
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.failures import bad_hosts, culprits, recurring
-from rendezvousd.core.failures.ledger import MOST_NODES, PASSING_NAN, Fault, Kind, Ledger, Outlasted, Standing
+from rendezvousd.core.failures.ledger import MOST_NODES, PASSING_NAN, Fault, FaultKind, FaultLedger, Outlasted, Standing
 from rendezvousd.core.failures.standing import ROW_S, TABLE
 from rendezvousd.core.failures.streak import RoundEnd
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import Cause, CauseKind
-from rendezvousd.core.membership.host import Host
+from rendezvousd.core.membership.host import HostKey
 from rendezvousd.core.membership.lease_math import pause_s
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.membership.state import Seat
@@ -29,23 +29,23 @@ FOLLOWED_MAX = 4  # counts against no further host
 WIDESPREAD = 8  # more hosts than these are many in a job of any size
 
 
-class Entry(Struct, frozen=True):
+class RoundFaults(Struct, frozen=True):
     """The ledger after a round."""
 
-    ledger: Ledger
+    ledger: FaultLedger
     faults: dict[NodeUid, Fault]  # the new ones, by the node that has failed
-    refuted: dict[Host, str]  # why the round clears these hosts
+    refuted: dict[HostKey, str]  # why the round clears these hosts
 
 
-def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool = False) -> Entry:
+def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool = False) -> RoundFaults:
     """Return the ledger with this round. `was_try`: it was a try of an outage."""
     if job.failures.streak.round >= round_.number:  # an earlier daemon has entered it
         uids = {_host_of(job, round_, uid): uid for uid in culprits.to_blame(job, round_)}
         entered = (fault for fault in job.failures.hosts.faults if fault.round == round_.number and fault.host in uids)
-        return Entry(job.failures.hosts, {uids[fault.host]: fault for fault in entered}, {})
+        return RoundFaults(job.failures.hosts, {uids[fault.host]: fault for fault in entered}, {})
     if (sighting := recurring.of_round(job.failures.streak.sightings, round_.number)) is not None:
         ledger, cleared = recurring.excuse(_with_seats(job, round_, end, job.failures.hosts.aged(now), []), sighting)
-        return Entry(ledger, {}, cleared)
+        return RoundFaults(ledger, {}, cleared)
     is_fault = culprits.is_fault(job, round_)
     blamed = culprits.to_blame(job, round_) if is_fault else {}
     ledger = job.failures.hosts.aged(now)
@@ -58,17 +58,17 @@ def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool =
     if is_fault and not faults and end.has_recaps:
         error = culprits.error_in(round_.causes[0])
         ledger = ledger.without([fault for fault in ledger.of(MOST_NODES) if fault.error == error])
-        new = [Fault(host=MOST_NODES, kind=Kind.UNCLEAR, round=round_.number, error=error)]
-    refuted: dict[Host, str] = {}
+        new = [Fault(host=MOST_NODES, kind=FaultKind.UNCLEAR, round=round_.number, error=error)]
+    refuted: dict[HostKey, str] = {}
     for fault in new:
         for host, why in _refutations(ledger, round_, fault).items():
             refuted[host] = why
-            ledger = ledger.amend([old for old in ledger.of(host) if old.error == fault.error], kind=Kind.UNCLEAR)
+            ledger = ledger.amend([old for old in ledger.of(host) if old.error == fault.error], kind=FaultKind.UNCLEAR)
         ledger = ledger.append(fault)
-    return Entry(ledger, faults, refuted)
+    return RoundFaults(ledger, faults, refuted)
 
 
-def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: float) -> Job:
+def enter_passing_nan(job: Job, host: HostKey, round_number: int, step: int, now: float) -> Job:
     """Return the job after a NaN of this host, which had broken that round, has not returned in the present one.
 
     GPUs do not repeat their steps bit for bit, so the model may be the reason. The fault counts as a crash does.
@@ -80,7 +80,7 @@ def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: f
     seat = seats.get(host, round_.master)
     new = Fault(
         host=host,
-        kind=Kind.CRASH,
+        kind=FaultKind.CRASH,
         round=round_number,
         text=f"step {step} had gradients that were not finite",
         error=PASSING_NAN,
@@ -98,9 +98,9 @@ def _share(round_: Round, seat: Seat) -> float:
     return max(1 / len(round_.index), seat.slots / round_.world_size)
 
 
-def _host_of(job: Job, round_: Round, uid: NodeUid) -> Host:
+def _host_of(job: Job, round_: Round, uid: NodeUid) -> HostKey:
     node = job.nodes.get(uid) or next((loss.node for loss in job.status.losses if loss.node.uid == uid), None)
-    return Host(round_.seat_of(uid).name) if node is None else node.key
+    return HostKey(round_.seat_of(uid).name) if node is None else node.key
 
 
 def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, was_try: bool) -> Fault:
@@ -109,7 +109,7 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
     is_lost = cause.kind is CauseKind.NODE_LOST
     fault = Fault(
         host=_host_of(job, round_, cause.uid),
-        kind=Kind.CRASH if _is_crash(cause, end, seat.group_rank) else Kind.ERROR,
+        kind=FaultKind.CRASH if _is_crash(cause, end, seat.group_rank) else FaultKind.ERROR,
         round=round_.number,
         text=bad_hosts.shortened(f"{cause.text}: {exception}" if exception else cause.text),
         error=culprits.error_in(cause),
@@ -123,12 +123,12 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
         is_of_network=culprits.is_victim(cause),
     )
     before = [] if _has_returned(job.failures.hosts, fault) else _with_same_ranks(job.failures.hosts, fault)
-    followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
+    followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is FaultKind.UNCLEAR).values())
     is_repair = cause.kind is CauseKind.HARDWARE and alerts.of_round(job).repair is not None
     is_alone = culprits.has_no_peer(job, round_, cause.uid)
     may_be_full_disk = culprits.is_stranded(job, round_, cause.uid)
     if was_try or is_repair or is_alone or may_be_full_disk or followed >= FOLLOWED_MAX or not end.has_recaps:
-        return replace(fault, kind=Kind.UNCLEAR)
+        return replace(fault, kind=FaultKind.UNCLEAR)
     was_common = any(other.host == MOST_NODES for other in _elsewhere(job.failures.hosts, fault))
     return replace(fault, follows_ranks=bool(before), was_common=was_common or followed >= FOLLOWED_COMMON)
 
@@ -142,24 +142,24 @@ def _is_crash(cause: Cause, end: RoundEnd, group_rank: int) -> bool:
     return is_signal and cause.kind is CauseKind.WORKER_FAILED and group_rank > 0 and end.reached is not None
 
 
-def _elsewhere(ledger: Ledger, fault: Fault) -> list[Fault]:
+def _elsewhere(ledger: FaultLedger, fault: Fault) -> list[Fault]:
     """Return the recent faults of other hosts with this error that the script may have caused."""
     same = (other for other in ledger.faults if other.error == fault.error and other.host != fault.host)
     broke = (other for other in same if TABLE[other.kind].evidence in ("", BREAKS, NO_START))
     return [other for other in broke if other.age_s < DAY_S and other.outlasted is Outlasted.NOWHERE]
 
 
-def _has_returned(ledger: Ledger, new: Fault) -> bool:
+def _has_returned(ledger: FaultLedger, new: Fault) -> bool:
     """Return whether the host is a suspect for this error, or was replaced for it. It has then come with the host."""
-    same = [old for old in ledger.of(new.host) if old.error == new.error and old.kind is not Kind.UNCLEAR]
+    same = [old for old in ledger.of(new.host) if old.error == new.error and old.kind is not FaultKind.UNCLEAR]
     return any(old.outlasted > Outlasted.HERE or ledger.case_of(new.host) is not None for old in same)
 
 
-def _with_same_ranks(ledger: Ledger, fault: Fault) -> list[Fault]:
+def _with_same_ranks(ledger: FaultLedger, fault: Fault) -> list[Fault]:
     return [old for old in _elsewhere(ledger, fault) if old.group_rank == fault.group_rank and old.host != MOST_NODES]
 
 
-def _is_widespread(ledger: Ledger, round_: Round, fault: Fault) -> bool:
+def _is_widespread(ledger: FaultLedger, round_: Round, fault: Fault) -> bool:
     """Return whether most hosts have had this error, one after the other."""
     others = {other.host for other in _elsewhere(ledger, fault)} - {MOST_NODES}
     return bool(others) and 1 + len(others) > min(len(round_.index) / 2, WIDESPREAD)
@@ -183,16 +183,16 @@ def _cannot_start(
     return bad_hosts.has_room(job, *(fault.host for fault in faults.values()))
 
 
-def _as_failed_start(ledger: Ledger, fault: Fault) -> Fault:
+def _as_failed_start(ledger: FaultLedger, fault: Fault) -> Fault:
     case = ledger.case_of(fault.host)
     waited_s = 0.0
-    if case is not None and case.fault.kind is Kind.NO_START and case.fault.outlasted is Outlasted.NOWHERE:
-        last = [old for old in ledger.of(fault.host) if old.kind is Kind.NO_START][-1]
+    if case is not None and case.fault.kind is FaultKind.NO_START and case.fault.outlasted is Outlasted.NOWHERE:
+        last = [old for old in ledger.of(fault.host) if old.kind is FaultKind.NO_START][-1]
         waited_s = last.waited_s + last.age_s
-    return replace(fault, kind=Kind.NO_START, waited_s=waited_s, is_in_row=False)
+    return replace(fault, kind=FaultKind.NO_START, waited_s=waited_s, is_in_row=False)
 
 
-def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: Ledger, new: list[Fault]) -> Ledger:
+def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: FaultLedger, new: list[Fault]) -> FaultLedger:
     """Return the ledger in which the earlier faults of all members know of this round."""
     names = {fault.host.name for fault in ledger.faults}
     members = {_host_of(job, round_, seat.uid) for seat in round_.members if seat.name in names}
@@ -213,7 +213,7 @@ def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: Ledger, new: lis
     return replace(ledger, faults=tuple(faults))
 
 
-def _refutations(ledger: Ledger, round_: Round, new: Fault) -> dict[Host, str]:
+def _refutations(ledger: FaultLedger, round_: Round, new: Fault) -> dict[HostKey, str]:
     """Return the suspects that a new fault clears, each with the reason."""
     found = {}
     for case in ledger.cases:
@@ -224,15 +224,15 @@ def _refutations(ledger: Ledger, round_: Round, new: Fault) -> dict[Host, str]:
             found[old.host] = "most nodes have the same fault"
         elif _has_followed(ledger, case, new):
             found[old.host] = "the fault has followed its ranks to the next host"
-        elif old.kind is Kind.NO_START and _is_widespread(ledger, round_, new):
+        elif old.kind is FaultKind.NO_START and _is_widespread(ledger, round_, new):
             found[old.host] = "most nodes have the same fault"
     return found
 
 
-def _has_followed(ledger: Ledger, case: Standing, new: Fault) -> bool:
+def _has_followed(ledger: FaultLedger, case: Standing, new: Fault) -> bool:
     """Return whether another host has met the fault of this case with the same ranks, and about as soon."""
     old = case.fault
     if new.group_rank != old.group_rank or old.outlasted is not Outlasted.NOWHERE:
         return False
     is_soon = any(fault.age_s < (case.outlasted_after_s or 0.0) for fault in ledger.of(old.host))
-    return old.kind is Kind.NO_START or (is_soon and not _has_returned(ledger, new))
+    return old.kind is FaultKind.NO_START or (is_soon and not _has_returned(ledger, new))

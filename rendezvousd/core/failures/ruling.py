@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core.failures import bad_hosts, culprits, recurring, round_faults, spares, typos, verdicts
-from rendezvousd.core.failures.ledger import Kind, Ledger
+from rendezvousd.core.failures.ledger import FaultKind, FaultLedger
 from rendezvousd.core.failures.standing import must_sit_out, pauses_in_row, standing
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import breaking, shape
 from rendezvousd.core.membership.cause import Cause, CauseKind
-from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.host import HostKey, SitOut
 from rendezvousd.core.membership.lease_math import pause_s
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.round import Round
@@ -35,7 +35,7 @@ class Why(enum.Enum):
     CHARGED_BEFORE = enum.auto()  # by an earlier daemon
 
 
-class Pause(Struct, frozen=True):
+class Cooldown(Struct, frozen=True):
     """A node sits out."""
 
     uid: NodeUid
@@ -45,10 +45,10 @@ class Pause(Struct, frozen=True):
 
 class Ruling(Struct, frozen=True, kw_only=True):
     why: Why
-    ledger: Ledger
-    refuted: dict[Host, str]  # as in round_faults.Entry
+    ledger: FaultLedger
+    refuted: dict[HostKey, str]  # as in RoundFaults
     trying: verdicts.Trying | None  # the pause and the rescue of the next round; None: the nodes report no recaps
-    pauses: tuple[Pause, ...] = ()
+    pauses: tuple[Cooldown, ...] = ()
     ending: Cause | None = None  # the job fails for this cause
     note: str = ""  # the consequence, for people
 
@@ -76,7 +76,7 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     trying = verdicts.decide(job, round_, replace(end, sits_out=may_shrink and bool(_out(job, entry))), now)
     if trying is not None and trying.was_try:
         entry = round_faults.enter(job, round_, end, now, was_try=True)
-    if any(fault.kind is Kind.NO_START for fault in entry.faults.values()):
+    if any(fault.kind is FaultKind.NO_START for fault in entry.faults.values()):
         return _without_start(job, cause, entry, trying, now)
 
     is_excused = trying is not None and trying.streak.was_free and cause.kind.is_failure
@@ -119,11 +119,11 @@ def _after_typo(job: Job, round_: Round, ruling: Ruling) -> Ruling:
     if not uids:
         return replace(ruling, ending=ending)
     seconds = pause_s(job.spec.timing, 0)
-    pauses = tuple(Pause(uid, seconds, SitOut.FAILING) for uid in uids if uid in job.nodes)
+    pauses = tuple(Cooldown(uid, seconds, SitOut.FAILING) for uid in uids if uid in job.nodes)
     return replace(ruling, pauses=pauses, note=_note(job, pauses))
 
 
-def _why(job: Job, round_: Round, entry: round_faults.Entry, *, is_excused: bool, sits_out: bool) -> Why:
+def _why(job: Job, round_: Round, entry: round_faults.RoundFaults, *, is_excused: bool, sits_out: bool) -> Why:
     cause = round_.causes[0]
     if not cause.kind.is_failure:
         return Why.NO_FAILURE
@@ -142,7 +142,7 @@ def _why(job: Job, round_: Round, entry: round_faults.Entry, *, is_excused: bool
 
 
 def _without_start(
-    job: Job, cause: Cause, entry: round_faults.Entry, trying: verdicts.Trying | None, now: float
+    job: Job, cause: Cause, entry: round_faults.RoundFaults, trying: verdicts.Trying | None, now: float
 ) -> Ruling:
     """Return the ruling on a round that only failed starts have broken.
 
@@ -165,7 +165,7 @@ def _is_needed(job: Job, uids: set[NodeUid]) -> bool:
     return shape.usable_without(job, uids) < job.spec.min_nodes
 
 
-def _out(job: Job, entry: round_faults.Entry) -> dict[NodeUid, NodeUid]:
+def _out(job: Job, entry: round_faults.RoundFaults) -> dict[NodeUid, NodeUid]:
     """Return the nodes that sit out, each with the member whose fault it is. That member may have a successor by now.
     None sits out if the job would lack nodes, or would need a worse suspect."""
     out = {}
@@ -186,7 +186,9 @@ def _out(job: Job, entry: round_faults.Entry) -> dict[NodeUid, NodeUid]:
     return {} if _is_needed(job, out.keys() | unwanted) else out
 
 
-def _pauses(job: Job, entry: round_faults.Entry, out: dict[NodeUid, NodeUid]) -> tuple[Ledger, tuple[Pause, ...]]:
+def _pauses(
+    job: Job, entry: round_faults.RoundFaults, out: dict[NodeUid, NodeUid]
+) -> tuple[FaultLedger, tuple[Cooldown, ...]]:
     """Return the pauses of these nodes, and the ledger that has them. Each is twice as long as the host's last one."""
     ledger = entry.ledger
     pauses = []
@@ -195,16 +197,16 @@ def _pauses(job: Job, entry: round_faults.Entry, out: dict[NodeUid, NodeUid]) ->
         before = fault.pause - 1 if fault.pause else pauses_in_row(entry.ledger.of(fault.host))
         ledger = ledger.amend([fault], pause=before + 1)
         if uid in job.nodes:
-            pauses.append(Pause(uid, pause_s(job.spec.timing, before), fault.sit_out))
+            pauses.append(Cooldown(uid, pause_s(job.spec.timing, before), fault.sit_out))
     return ledger, tuple(sorted(pauses, key=lambda pause: job.nodes[pause.uid].arrival))
 
 
-def _note(job: Job, pauses: tuple[Pause, ...]) -> str:
+def _note(job: Job, pauses: tuple[Cooldown, ...]) -> str:
     notes = (f"node {job.nodes[pause.uid].name} sits out for {pause.seconds:g} s: {pause.why.text}" for pause in pauses)
     return "; ".join(list(dict.fromkeys(notes))[:NAMES_MAX])
 
 
-def _is_replaced(job: Job, entry: round_faults.Entry, uid: NodeUid) -> bool:
+def _is_replaced(job: Job, entry: round_faults.RoundFaults, uid: NodeUid) -> bool:
     node = job.nodes.get(uid)
     fault = entry.faults.get(uid)
     if node is None or fault is None or fault.follows_ranks or not job.spec.max_restarts:
@@ -212,7 +214,7 @@ def _is_replaced(job: Job, entry: round_faults.Entry, uid: NodeUid) -> bool:
     return standing(entry.ledger.of(fault.host)) is not None and spares.has_spare_for(job, node)
 
 
-def _unreachable(job: Job, round_: Round) -> tuple[Pause, ...]:
+def _unreachable(job: Job, round_: Round) -> tuple[Cooldown, ...]:
     """Return the pauses of the members that could not reach the bootstrap store. Nodes without a seat that failed in
     earlier rounds count too, because the first report stops all others.
 
@@ -229,4 +231,4 @@ def _unreachable(job: Job, round_: Round) -> tuple[Pause, ...]:
     if failed > 1 and 2 * failed > len(round_.seats) - 1 + earlier:
         uids = frozenset({round_.master.uid})
     nodes = (job.nodes[uid] for uid in uids if uid in job.nodes)
-    return tuple(Pause(node.uid, pause_s(job.spec.timing, node.unreachables), SitOut.UNREACHABLE) for node in nodes)
+    return tuple(Cooldown(node.uid, pause_s(job.spec.timing, node.unreachables), SitOut.UNREACHABLE) for node in nodes)

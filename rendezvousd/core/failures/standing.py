@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from rendezvousd.common.hosts import BREAKS, DAY_S, NO_START, NUMBERS, SLOW, UNFIT, BadHost
-from rendezvousd.core.failures.ledger import PASSING_NAN, Fault, Kind, Outlasted, Standing
+from rendezvousd.core.failures.ledger import PASSING_NAN, Fault, FaultKind, Outlasted, Standing
 
 WEEK_S = 7 * DAY_S
 ROW_S = 600.0  # two failures within this time can make a node sit out
@@ -31,7 +31,7 @@ class Proof(enum.Enum):
     CHANCE_AND_CONTROL = enum.auto()
 
 
-class Row(Struct, frozen=True):
+class EvidenceRule(Struct, frozen=True):
     evidence: str  # kinds with the same evidence are counted together; empty: the kind only leads to pauses
     window_s: float
     needed: int  # faults within the window, for a standing
@@ -44,13 +44,13 @@ _BROKEN = "it alone has broken {count} rounds (other hosts: {others})", "; in th
 
 # The strongest evidence is first.
 TABLE = {
-    Kind.UNFIT: Row(UNFIT, DAY_S, 1, Proof.MEASURED, "it stays unfit: {text}"),
-    Kind.NO_START: Row(NO_START, DAY_S, 1, Proof.CONTROL, "its workers no longer start", ": {text}"),
-    Kind.NUMBERS: Row(NUMBERS, WEEK_S, 2, Proof.MEASURED, "it has computed bad numbers again, in {text}"),
-    Kind.SLOW: Row(SLOW, DAY_S, 1, Proof.MEASURED, "it stays slow in a fixed probe"),
-    Kind.CRASH: Row(BREAKS, WEEK_S, 2, Proof.CHANCE, *_BROKEN),
-    Kind.ERROR: Row(BREAKS, WEEK_S, 2, Proof.CHANCE_AND_CONTROL, *_BROKEN),
-    Kind.UNCLEAR: Row("", DAY_S, 0, None),
+    FaultKind.UNFIT: EvidenceRule(UNFIT, DAY_S, 1, Proof.MEASURED, "it stays unfit: {text}"),
+    FaultKind.NO_START: EvidenceRule(NO_START, DAY_S, 1, Proof.CONTROL, "its workers no longer start", ": {text}"),
+    FaultKind.NUMBERS: EvidenceRule(NUMBERS, WEEK_S, 2, Proof.MEASURED, "it has computed bad numbers again, in {text}"),
+    FaultKind.SLOW: EvidenceRule(SLOW, DAY_S, 1, Proof.MEASURED, "it stays slow in a fixed probe"),
+    FaultKind.CRASH: EvidenceRule(BREAKS, WEEK_S, 2, Proof.CHANCE, *_BROKEN),
+    FaultKind.ERROR: EvidenceRule(BREAKS, WEEK_S, 2, Proof.CHANCE_AND_CONTROL, *_BROKEN),
+    FaultKind.UNCLEAR: EvidenceRule("", DAY_S, 0, None),
 }
 _EVIDENCE = tuple(dict.fromkeys(row.evidence for row in TABLE.values() if row.evidence))
 
@@ -120,7 +120,7 @@ def _by_observation(faults: list[Fault]) -> Standing | None:
     if last.age_s >= DAY_S:
         return None
     if TABLE[last.kind].proof is Proof.MEASURED:
-        verdict = _verdict(faults, is_confirmed=True, may_exit=last.kind is Kind.UNFIT)
+        verdict = _verdict(faults, is_confirmed=True, may_exit=last.kind is FaultKind.UNFIT)
         return Standing(verdict=verdict, fault=last, severity=math.inf, lasts_s=DAY_S - last.age_s)
     control = max(fault.outlasted for fault in faults)
     return Standing(

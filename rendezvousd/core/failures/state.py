@@ -8,7 +8,7 @@ from msgspec import Struct
 from rendezvousd.common.model import NO_ROUND, RoundUid
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.core.durability import InHistory, InRecord, OnNodes, Transient
-from rendezvousd.core.failures.ledger import Ledger
+from rendezvousd.core.failures.ledger import FaultLedger
 from rendezvousd.core.failures.silence_wait import Silence
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.membership.node import NodeUid
@@ -27,7 +27,9 @@ class PeerCheck(Struct, frozen=True, kw_only=True):
 class JobFailures(Struct, frozen=True, kw_only=True):
     """What a job remembers of its failures, to decide about the next one."""
 
-    hosts: InRecord[OnNodes[Ledger]] = Ledger()  # the memo has all of it, and the record what pauses depend on
+    hosts: InRecord[OnNodes[FaultLedger]] = (
+        FaultLedger()
+    )  # the memo has all of it, and the record what pauses depend on
     streak: OnNodes[InHistory[Streak]] = Streak()  # see verdicts.py; the history has a part of it after the job's end
     streak_at: Transient[float | None] = None  # when this daemon has made it; None: an earlier one has
     replaced: Transient[str] = ""  # uid of the member in whose place the next round tries a spare

@@ -91,7 +91,7 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     trained_s: Seconds = 0.0
     has_steps: bool = False  # the script reports its steps
     furthest: Position | None = None  # since the last round that has trained
-    error: Digest = 0  # as in Verdict
+    error: Digest = 0  # as in RoundVerdict
     was_free: bool = False  # the same
     outage: Outage | None = None
     trial: Trial = Trial()

@@ -8,7 +8,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.failures import bad_hosts
-from rendezvousd.core.failures.ledger import MOST_NODES, Fault, Kind
+from rendezvousd.core.failures.ledger import MOST_NODES, Fault, FaultKind
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.fitness import BUILT_IN
 from rendezvousd.core.membership.node import Node, NodeUid
@@ -41,7 +41,7 @@ def due_at(job: Job) -> float | None:
 
 def _entries(job: Job, node: Node) -> list[Fault]:
     case = job.case_of(node)
-    return [case.fault] if case is not None and case.fault.kind is Kind.UNFIT else []
+    return [case.fault] if case is not None and case.fault.kind is FaultKind.UNFIT else []
 
 
 def _unfit_s(job: Job) -> float:
@@ -88,7 +88,7 @@ def _judge_unfit(job: Job, uid: NodeUid, now: float) -> Job:
     is_built_in = any(finding.check in BUILT_IN - job.distrusted for finding in node.health.findings)
     if node.unfit and (is_built_in or not _are_most_unfit(job)):
         is_new = not _entries(job, node) and bad_hosts.has_room(job, node.key)
-        return bad_hosts.add(job, node.key, Kind.UNFIT, node.unfit, now) if is_new else job
+        return bad_hosts.add(job, node.key, FaultKind.UNFIT, node.unfit, now) if is_new else job
     if job.counts.unfit > 1 or not node.unfit:
         return bad_hosts.withdraw(job, _entries(job, node), "most nodes fail their checks", now)
     return job

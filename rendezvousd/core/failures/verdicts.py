@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import PROBED
 from rendezvousd.common.text import age_text
-from rendezvousd.common.verdicts import LONG_ROUND_S, Resume, Verdict, has_trained
+from rendezvousd.common.verdicts import LONG_ROUND_S, Resume, RoundVerdict, has_trained
 from rendezvousd.core.failures import bad_hosts, outages, typos
 from rendezvousd.core.failures.culprits import error_in, has_own_rule, is_stranded, recap_of, to_blame
-from rendezvousd.core.failures.ledger import Ledger
+from rendezvousd.core.failures.ledger import FaultLedger
 from rendezvousd.core.failures.streak import WHY_MAX, Position, RoundEnd, Streak
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
@@ -119,10 +119,10 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
     return f"{tries} failed in {age_text(lasted_s)}, of {age_text(outage.timeout_s)} (--outage-timeout)"
 
 
-def for_nodes(job: Job) -> Verdict:
+def for_nodes(job: Job) -> RoundVerdict:
     streak = job.failures.streak
     trial = streak.trial
-    return Verdict(
+    return RoundVerdict(
         round=streak.round,
         error=streak.error,
         was_free=streak.was_free,
@@ -186,7 +186,7 @@ def _with_progress(streak: Streak, end: RoundEnd) -> Streak:
     )
 
 
-def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spare: bool) -> str:
+def _note(streak: Streak, end: RoundEnd, waiting: outages.OutageDecision, *, tries_spare: bool) -> str:
     if waiting.was_try and tries_spare:
         return "outage: trying a spare"
     if waiting.was_try and waiting.outage is not None:
@@ -200,7 +200,7 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
 
 def forget(job: Job) -> Job:
     """Drop the streak, the ledger and the pause of an outage, because an older job replaces this one."""
-    return replace(job, retry_at=None, failures=replace(job.failures, hosts=Ledger(), streak=Streak()))
+    return replace(job, retry_at=None, failures=replace(job.failures, hosts=FaultLedger(), streak=Streak()))
 
 
 def note_late_round(job: Job, number: int) -> Job:

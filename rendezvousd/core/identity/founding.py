@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.core.identity import restored
 from rendezvousd.core.identity.state import JobIdentity
-from rendezvousd.core.identity.users import is_stranger, with_user
+from rendezvousd.core.identity.users import is_other_user, with_user
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import worker_lease
 from rendezvousd.core.membership.lineup import Lineup
@@ -50,7 +50,7 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     yet read that it was removed cannot distinguish the new job from the old one.
     """
     job = found(old.run_id, report, uid=uid, seed=seed, now=now)
-    is_own = not is_stranger(old, report)
+    is_own = not is_other_user(old, report)
     job = replace(job, rescue=replace(job.rescue, trainings=trainings.inherited(old, report) if is_own else ()))
     if restored.is_outdated(old, report):
         return job  # it has replaced `old` before, and its round may run

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.explanations import About
 from rendezvousd.core.identity import restored
-from rendezvousd.core.identity.users import is_stranger, with_user
+from rendezvousd.core.identity.users import is_other_user, with_user
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import lost, worker_lease
 from rendezvousd.core.membership.admit import other_options
@@ -45,7 +45,7 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
     """
     if job is None:
         return Instance.NEW
-    if is_stranger(job, report):
+    if is_other_user(job, report):
         is_over = job.ending is not None and not in_the_way(job, now) and report.watermark.job_uid != job.uid
         return Instance.NEW if is_over else Instance.FOREIGN
     if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:

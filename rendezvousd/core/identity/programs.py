@@ -12,7 +12,7 @@ from rendezvousd.common.program import ANY_COMMAND
 from rendezvousd.common.text import listed
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.admit import DAEMON, block
-from rendezvousd.core.membership.census import Call, Version
+from rendezvousd.core.membership.census import ScriptCall, Version
 from rendezvousd.core.membership.command import NOT_RUN, SCRIPTS_MAX, was_run
 from rendezvousd.core.membership.counts import holds_seat, update_node
 from rendezvousd.core.membership.node import Departure, Node
@@ -130,7 +130,7 @@ def _is_exempt(node: Node, members: Sequence[Node]) -> bool:
     return node.program.is_pod or node.program.lineage in lineages or node.submission in submissions
 
 
-def _difference(call: Call, members: Sequence[Node]) -> str:
+def _difference(call: ScriptCall, members: Sequence[Node]) -> str:
     is_same_script = any(it.counted.agreed is not None and it.counted.agreed.script == call.script for it in members)
     return (
         f"this node has {'other arguments' if is_same_script else 'another script'} than {_names(members)}; "

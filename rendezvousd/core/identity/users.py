@@ -33,7 +33,7 @@ class Caller(Struct, frozen=True):
 TRUSTED = Caller(is_admin=True)  # each caller, if a token or --insecure decides
 
 
-def is_stranger(job: Job, report: NodeReport) -> bool:
+def is_other_user(job: Job, report: NodeReport) -> bool:
     """Return whether the node's user may not join this job. A job without users is of a daemon that did not know
     them."""
     if report.user is None or report.is_admin or not job.identity.users or report.user in job.identity.users:

@@ -18,7 +18,7 @@ class Version(NamedTuple):
     content: str
 
 
-class Call(NamedTuple):
+class ScriptCall(NamedTuple):
     """A script with its arguments, as digests."""
 
     role: str
@@ -26,23 +26,23 @@ class Call(NamedTuple):
     arguments: str
 
 
-class Entry(NamedTuple):
+class CensusEntry(NamedTuple):
     """What one node adds to the census."""
 
     version: Version | None = None
-    agreed: Call | None = None  # the members of its last round had this in common
-    new: Call | None = None  # it has never had a seat
+    agreed: ScriptCall | None = None  # the members of its last round had this in common
+    new: ScriptCall | None = None  # it has never had a seat
 
 
-NO_ENTRY = Entry()
+NO_ENTRY = CensusEntry()
 
 
 class Census(Struct, frozen=True):
     versions: Map[Version, int] = Map()
-    agreed: Map[Call, int] = Map()
-    new: Map[Call, int] = Map()
+    agreed: Map[ScriptCall, int] = Map()
+    new: Map[ScriptCall, int] = Map()
 
-    def moved(self, before: Entry, after: Entry) -> Census:
+    def moved(self, before: CensusEntry, after: CensusEntry) -> Census:
         """Return the census after the change of a node."""
         if before == after:
             return self

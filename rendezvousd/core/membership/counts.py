@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from rendezvousd.common.model import RescueState, WorkerGroupPhase
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
-from rendezvousd.core.membership.census import NO_ENTRY, Entry, Version
+from rendezvousd.core.membership.census import NO_ENTRY, CensusEntry, Version
 from rendezvousd.core.membership.fitness import BUILT_IN, unfit
 from rendezvousd.core.membership.host import SitOut
 from rendezvousd.core.membership.lease_math import pace
@@ -103,13 +103,13 @@ def update_node(job: Job, node: Node, now: float) -> Job:
     return replace(job, nodes=nodes, counts=counts, parts=parts, domains=domains, census=census, scan_at=scan_at)
 
 
-def _entry(node: Node) -> Entry:
+def _entry(node: Node) -> CensusEntry:
     if (program := node.program) is None or node.leaving is not None:
         return NO_ENTRY
     version = Version(node.spec.role, program.name, program.content) if program.content else None
     if node.worker_group is None:
-        return Entry(version, new=node.call)
-    return Entry(version, agreed=node.call if program.is_agreed else None)
+        return CensusEntry(version, new=node.call)
+    return CensusEntry(version, agreed=node.call if program.is_agreed else None)
 
 
 def drop_node(job: Job, uid: NodeUid) -> Job:

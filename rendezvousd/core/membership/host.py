@@ -26,7 +26,7 @@ class SitOut(enum.Enum):
                 return "its workers could not be started"
 
 
-class Host(Struct, frozen=True, array_like=True, order=True):
+class HostKey(Struct, frozen=True, array_like=True, order=True):
     """The key of a record. The name only separates launchers that share a machine; see bad_hosts.inherit."""
 
     name: str

@@ -22,9 +22,9 @@ from rendezvousd.common.program import Program
 from rendezvousd.common.services import Need
 from rendezvousd.common.vitals import Description
 from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
-from rendezvousd.core.membership.census import NO_ENTRY, Call, Entry
+from rendezvousd.core.membership.census import NO_ENTRY, CensusEntry, ScriptCall
 from rendezvousd.core.membership.command import Command
-from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.host import HostKey, SitOut
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.membership.lineup import Part
 from rendezvousd.core.work import Work
@@ -221,7 +221,7 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     member: Derived[bool] = False  # it has a seat of the last round
     unfit: Derived[str] = ""  # the health checks that keep it from a seat
     is_outside: Derived[bool] = False  # it is ready, but its script differs from that of the job
-    counted: Derived[Entry] = NO_ENTRY  # in the job's census
+    counted: Derived[CensusEntry] = NO_ENTRY  # in the job's census
     state_at: Transient[float] = 0.0  # when it got this offer state
     due_at: Derived[float | None] = None  # when it must have changed its offer state
     overdue: InRecord[bool] = False  # it did not change in time; no other node waits for it
@@ -244,15 +244,15 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
         return None if program is None or program.is_free else program
 
     @property
-    def call(self) -> Call | None:
+    def call(self) -> ScriptCall | None:
         """None: its arguments are unknown, or may differ from those of the others."""
         command = self.command
-        return Call(self.spec.role, command.script, command.arguments) if command and command.arguments else None
+        return ScriptCall(self.spec.role, command.script, command.arguments) if command and command.arguments else None
 
     @property
-    def key(self) -> Host:
+    def key(self) -> HostKey:
         """The key of its record in the ledger."""
-        return Host(self.name, self.machine)
+        return HostKey(self.name, self.machine)
 
     @property
     def late_seat(self) -> LateSeat | None:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from rendezvousd.core.failures.ledger import Fault, Ledger
+from rendezvousd.core.failures.ledger import Fault, FaultLedger
 from rendezvousd.core.failures.streak import Streak
 
 MEMO_BYTES = 32768  # a usual one has a few hundred
@@ -17,7 +17,7 @@ MEMO_BYTES = 32768  # a usual one has a few hundred
 
 class Memo(Struct, frozen=True):
     streak: Streak
-    ledger: Ledger  # without its cases and its instant
+    ledger: FaultLedger  # without its cases and its instant
 
 
 class _Hosts(Struct, frozen=True, omit_defaults=True):
@@ -29,7 +29,7 @@ class _Stored(Streak, frozen=True, kw_only=True, omit_defaults=True):
     ledger: tuple[Fault, ...] = ()
 
 
-def to_memo(streak: Streak, ledger: Ledger) -> bytes:
+def to_memo(streak: Streak, ledger: FaultLedger) -> bytes:
     return msgspec.msgpack.encode(_Stored(**asdict(streak), hosts=_Hosts(ledger.cleared), ledger=ledger.faults))
 
 
@@ -42,4 +42,4 @@ def from_memo(memo: bytes) -> Memo | None:
     except (ValueError, RecursionError):
         return None
     streak = Streak(**{name: getattr(stored, name) for name in Streak.__struct_fields__})
-    return Memo(streak, Ledger(faults=stored.ledger, cleared=stored.hosts.cleared))
+    return Memo(streak, FaultLedger(faults=stored.ledger, cleared=stored.hosts.cleared))

@@ -10,7 +10,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.model import NO_ROUND, Health
-from rendezvousd.core.failures.ledger import HOST_FAULTS_MAX, Fault, Kind, Ledger
+from rendezvousd.core.failures.ledger import HOST_FAULTS_MAX, Fault, FaultKind, FaultLedger
 from rendezvousd.core.failures.standing import pauses_in_row
 from rendezvousd.core.failures.state import JobFailures
 from rendezvousd.core.identity.state import JobIdentity
@@ -18,7 +18,7 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import LONG_AGO_S, Cause
 from rendezvousd.core.membership.command import Command
 from rendezvousd.core.membership.counts import offer_state, recompute
-from rendezvousd.core.membership.host import Host, SitOut
+from rendezvousd.core.membership.host import HostKey, SitOut
 from rendezvousd.core.membership.lease_math import pause_s
 from rendezvousd.core.membership.node import Node, NodeSpec, NodeUid, WorkerGroupStatus
 from rendezvousd.core.membership.state import Ending, Recovery, Seat, UnreachableWait
@@ -153,7 +153,9 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
 def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
     worker_group, unreachable = stored.worker_group, stored.sits_out is SitOut.UNREACHABLE
     times = (
-        stored.unreachables if unreachable else pauses_in_row(job.failures.hosts.of(Host(stored.name, stored.machine)))
+        stored.unreachables
+        if unreachable
+        else pauses_in_row(job.failures.hosts.of(HostKey(stored.name, stored.machine)))
     )
     cooldown_s = pause_s(job.spec.timing, times - 1)
     node = Node(
@@ -192,18 +194,18 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
     return replace(node, offer_state=offer_state(job, node)) if node.overdue else node
 
 
-def _read_suspects(parts: _Parts, longest_pause_s: float, now: float) -> Ledger:
+def _read_suspects(parts: _Parts, longest_pause_s: float, now: float) -> FaultLedger:
     """Return a ledger with one fault for each round that a suspect has broken. A running pause starts again."""
     machines = {node.name: node.machine for node in parts.nodes}
     faults = []
     for stored in parts.suspects:
-        host = Host(stored.name, machines.get(stored.name, ""))
+        host = HostKey(stored.name, machines.get(stored.name, ""))
         is_spawn = stored.why is SitOut.SPAWN
-        last = Fault(host=host, kind=Kind.UNCLEAR, round=stored.round, is_spawn=is_spawn, is_in_row=True)
+        last = Fault(host=host, kind=FaultKind.UNCLEAR, round=stored.round, is_spawn=is_spawn, is_in_row=True)
         earlier = replace(last, pause=stored.pauses, age_s=longest_pause_s)
         faults += [earlier] * (min(stored.rounds, HOST_FAULTS_MAX) - 1)
         faults.append(replace(last, pause=stored.pauses) if stored.sits_out else last)
-    return Ledger(faults=tuple(faults), at=now)
+    return FaultLedger(faults=tuple(faults), at=now)
 
 
 def _read_unreachable_wait(stored: StoredUnreachableWait, read_at: float) -> tuple[NodeUid, UnreachableWait]:

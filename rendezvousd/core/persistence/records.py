@@ -37,11 +37,11 @@ class RecordError(Exception):
 # -------------------------------------------------------------------------------------------------- objects
 
 
-class Stored(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RecordObject(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An object of a record. Types of the core in it are stored with all their fields."""
 
 
-class StoredCause(Stored, frozen=True, kw_only=True):
+class StoredCause(RecordObject, frozen=True, kw_only=True):
     kind: CauseKind
     after_s: float = 0.0  # time after the earliest cause that is stored with it
     text: str
@@ -54,13 +54,13 @@ class StoredCause(Stored, frozen=True, kw_only=True):
     by_chaos: bool = False
 
 
-class StoredStop(Stored, frozen=True, kw_only=True):
+class StoredStop(RecordObject, frozen=True, kw_only=True):
     cause: StoredCause
     grace_s: float
     call: int = 0
 
 
-class StoredRound(Stored, frozen=True, kw_only=True):
+class StoredRound(RecordObject, frozen=True, kw_only=True):
     uid: RoundUid
     number: int
     restart_count: int
@@ -72,26 +72,26 @@ class StoredRound(Stored, frozen=True, kw_only=True):
     stop: StoredStop | None = None
 
 
-class StoredRecovering(Stored, frozen=True, kw_only=True):
+class StoredRecovering(RecordObject, frozen=True, kw_only=True):
     uid: RoundUid
     number: int
     size: int
 
 
-class StoredEnding(Stored, frozen=True, kw_only=True):
+class StoredEnding(RecordObject, frozen=True, kw_only=True):
     outcome: Outcome
     exit_code: int
     may_exit: bool = False
     unix_s: float = 0.0
 
 
-class StoredCommand(Stored, frozen=True, kw_only=True):
+class StoredCommand(RecordObject, frozen=True, kw_only=True):
     script: str
     arguments: str = ""
     directory: str = ""
 
 
-class StoredHead(Stored, frozen=True, kw_only=True):
+class StoredHead(RecordObject, frozen=True, kw_only=True):
     version: tuple[int, int]
     run_id: str
     uid: JobUid
@@ -116,7 +116,7 @@ class StoredHead(Stored, frozen=True, kw_only=True):
     lineup: Lineup = PLAIN
 
 
-class StoredWorkers(Stored, frozen=True, kw_only=True):
+class StoredWorkers(RecordObject, frozen=True, kw_only=True):
     """Processes of an earlier round that a node still has."""
 
     round_uid: RoundUid
@@ -125,7 +125,7 @@ class StoredWorkers(Stored, frozen=True, kw_only=True):
     alive: int
 
 
-class StoredNode(Stored, frozen=True, kw_only=True):
+class StoredNode(RecordObject, frozen=True, kw_only=True):
     uid: NodeUid
     name: str
     arrival: int
@@ -146,12 +146,12 @@ class StoredNode(Stored, frozen=True, kw_only=True):
     is_service: bool = False
 
 
-class StoredGone(Stored, frozen=True, kw_only=True):
+class StoredGone(RecordObject, frozen=True, kw_only=True):
     uid: NodeUid
     departure: Departure
 
 
-class StoredMarks(Stored, frozen=True, kw_only=True):
+class StoredMarks(RecordObject, frozen=True, kw_only=True):
     """One letter for each seat: how the membership ended, how the seat was given up, whether it could not reach the
     master."""
 
@@ -174,19 +174,19 @@ END_LETTERS: dict[MembershipEnd | None, str] = {
 ENDS = {letter: end for end, letter in END_LETTERS.items() if end is not None}
 
 
-class StoredCauses(Stored, frozen=True, kw_only=True):
+class StoredCauses(RecordObject, frozen=True, kw_only=True):
     last: StoredCause | None = None
     ending: StoredCause | None = None
 
 
-class StoredUnreachableWait(Stored, frozen=True, kw_only=True):
+class StoredUnreachableWait(RecordObject, frozen=True, kw_only=True):
     uid: NodeUid
     name: str
     round_uid: RoundUid
     bound_s: float
 
 
-class StoredSuspect(Stored, frozen=True, kw_only=True):
+class StoredSuspect(RecordObject, frozen=True, kw_only=True):
     name: str
     rounds: int = 0
     pauses: int = 0

@@ -22,7 +22,7 @@ FAILED_ALIKE = "the script trains without it, and fails again with it"
 CLEARED = "the same error has come without it"
 
 
-class Decision(Struct, frozen=True):
+class ResumeDecision(Struct, frozen=True):
     trial: Trial
     is_free: bool = False  # the failure uses no restart
     tries_spare: bool = False
@@ -36,7 +36,7 @@ def acts_at_once(trial: Trial, end: RoundEnd) -> bool:
     return trial.asides < ASIDES_MAX and (bool(end.unfit) or is_proven)
 
 
-def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> Decision:
+def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> ResumeDecision:
     """Return what the next round does with the rescue. `streak` has the age, the step and the outage after this round.
     `was_try`: an outage excuses its failure. `wait_s`: the timeout of an outage.
 
@@ -50,28 +50,28 @@ def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> De
     if did is Resume.PROBE:
         return _after_probe(trial, end)
     if end.unfit and trial.asides < ASIDES_MAX:
-        return Decision(_set_aside(trial, end.unfit), is_free=True)
+        return ResumeDecision(_set_aside(trial, end.unfit), is_free=True)
     if not end.error:
-        return Decision(replace(trial, asides=0, suspicion=None if end.is_new else trial.suspicion))
+        return ResumeDecision(replace(trial, asides=0, suspicion=None if end.is_new else trial.suspicion))
     if not end.has_resumed or trial.asides >= ASIDES_MAX or end.error in trial.own_errors:
-        return Decision(_with_own_error(trial, end.error))
+        return ResumeDecision(_with_own_error(trial, end.error))
     if did is Resume.RETRY and _fails_alike(trial.suspicion, end):
         trial = replace(trial, proven=end.error, aside=trial.aside or streak.furthest)
-        return Decision(_set_aside(trial, FAILED_ALIKE), is_free=True)
+        return ResumeDecision(_set_aside(trial, FAILED_ALIKE), is_free=True)
     suspicion = _suspicion_after(streak, end)
     trial = replace(trial, suspicion=suspicion)
     if was_try:
-        return Decision(trial)
+        return ResumeDecision(trial)
     trial, is_free = _excuse(trial, end)
     if not _has_evidence(streak, suspicion, end, wait_s):
-        return Decision(trial, is_free)
+        return ResumeDecision(trial, is_free)
     if (end.has_spare or end.sits_out) and not suspicion.has_tried_spare:
         trial = replace(trial, suspicion=replace(suspicion, has_tried_spare=True))
-        return Decision(trial, is_free, tries_spare=end.has_spare)
-    return Decision(replace(trial, resume=Resume.PROBE, why=SUSPECTED), is_free)
+        return ResumeDecision(trial, is_free, tries_spare=end.has_spare)
+    return ResumeDecision(replace(trial, resume=Resume.PROBE, why=SUSPECTED), is_free)
 
 
-def _after_probe(trial: Trial, end: RoundEnd) -> Decision:
+def _after_probe(trial: Trial, end: RoundEnd) -> ResumeDecision:
     """Return the result of the round without the rescue.
 
     Rule "Probe": A probe starts without the rescue, changes no saved step, and ends at its first update. If it has the
@@ -81,12 +81,12 @@ def _after_probe(trial: Trial, end: RoundEnd) -> Decision:
     Checked in tests/daemon/sim/test_outages.py.
     """
     if end.has_probed:
-        return Decision(replace(trial, resume=Resume.RETRY, why=PROBE_TRAINED), is_free=True)
+        return ResumeDecision(replace(trial, resume=Resume.RETRY, why=PROBE_TRAINED), is_free=True)
     if not end.error:
-        return Decision(replace(trial, resume=Resume.PROBE, why=SUSPECTED))
+        return ResumeDecision(replace(trial, resume=Resume.PROBE, why=SUSPECTED))
     if trial.suspicion is not None and end.error == trial.suspicion.error:
         trial = replace(trial, why=CLEARED)
-    return Decision(_with_own_error(trial, end.error))
+    return ResumeDecision(_with_own_error(trial, end.error))
 
 
 def _with_own_error(trial: Trial, error: int) -> Trial:

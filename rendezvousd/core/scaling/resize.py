@@ -18,7 +18,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import agreed_stop, growth, saves
-from rendezvousd.core.scaling.state import Change
+from rendezvousd.core.scaling.state import SizeChange
 
 ANSWER_S = 10.0  # a node answers within milliseconds
 
@@ -93,9 +93,9 @@ def _repair(job: Job, now: float) -> Cause | None:
     return cause if job.counts.newcomers_ready or not it.needs_spare else None
 
 
-def _ask(job: Job, round_: Round, now: float) -> Change:
+def _ask(job: Job, round_: Round, now: float) -> SizeChange:
     members = [node for node in job.nodes.values() if node.member and not node.spec.is_service]
-    change = Change(
+    change = SizeChange(
         round_uid=round_.uid,
         asked_at=now,
         waits=Map({node.uid: "" for node in members if node.work is not None}),
@@ -107,7 +107,7 @@ def _ask(job: Job, round_: Round, now: float) -> Change:
     return change
 
 
-def _resize(job: Job, cause: Cause, change: Change, now: float) -> Job:
+def _resize(job: Job, cause: Cause, change: SizeChange, now: float) -> Job:
     grows = cause.kind is CauseKind.GROWTH
     if grows:
         job = growth.admit_waiting(job, change.asked_at)
@@ -119,11 +119,11 @@ def _resize(job: Job, cause: Cause, change: Change, now: float) -> Job:
     return add_cause(job if grows else give_up_surplus(job, now), cause, now)
 
 
-def _with(job: Job, change: Change | None) -> Job:
+def _with(job: Job, change: SizeChange | None) -> Job:
     return job if change is job.scaling.change else replace(job, scaling=replace(job.scaling, change=change))
 
 
-def answered(change: Change, node: Node) -> Change:
+def answered(change: SizeChange, node: Node) -> SizeChange:
     """Return the change with the present answer of this member."""
     work, group = node.work, node.worker_group
     if work is None or not work.for_scaling.answers or group is None or group.round_uid != change.round_uid:

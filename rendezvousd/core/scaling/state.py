@@ -21,7 +21,7 @@ class GrowthBackoff(Struct, frozen=True, kw_only=True):
     waited_s: float = 0.0  # how long the first of those nodes had waited
 
 
-class Change(Struct, frozen=True, kw_only=True):
+class SizeChange(Struct, frozen=True, kw_only=True):
     """A change of the size of the running round that waits until the workers can leave."""
 
     round_uid: str
@@ -50,7 +50,7 @@ class JobScaling(Struct, frozen=True, kw_only=True):
 
     backoff: InRecord[GrowthBackoff] = GrowthBackoff()
     full_size: Transient[int] = 0  # the nodes of a round that has lost some, until a round has as many again
-    change: Transient[Change | None] = None
+    change: Transient[SizeChange | None] = None
     steered: Transient[str] = ""  # the last change of an operator, for people
     checkpoints: OnNodes[Checkpoints] = NO_CHECKPOINTS  # see saves.py
     save_answers: OnNodes[SaveAnswers] = SaveAnswers()

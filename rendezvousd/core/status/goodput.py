@@ -3,8 +3,9 @@
     workers start     first step                          last work      the round breaks
     |---- set-up -----|--- steps, phases, stalls ---------|--- stall ----|
 
-The state of a job shows all of this as TRAINING. The tallies of its nodes split it, often afterwards. So a ledger
-holds corrections of the time `by_state`. Instants are ages of the job, which are the same for every leader.
+The state of a job shows all of this as TRAINING. The tallies of its nodes split it, often afterwards. So
+`TimeCorrections` holds corrections of the time `by_state`. Instants are ages of the job, which are the same for every
+leader.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class RoundTime(Struct, frozen=True, kw_only=True):
     first_at: float = 0.0  # the end of its first step
 
 
-class Ledger(Struct, frozen=True, kw_only=True):
+class TimeCorrections(Struct, frozen=True, kw_only=True):
     """The corrections of one job. The last round is open, because its tallies may arrive after its end."""
 
     has_steps: bool = False  # workers have reported a step, so time without a tally is set-up
@@ -67,63 +68,66 @@ class Ledger(Struct, frozen=True, kw_only=True):
         return self.costs if self.round is None or self.round.tally is None else self.costs.after(self.round.tally)
 
 
-def adopt(by_state: Spent) -> Ledger:
-    """Return the ledger of a history that had none. Its training stays training."""
+def adopt(by_state: Spent) -> TimeCorrections:
+    """Return the corrections of a history that had none. Its training stays training."""
     trained = [(cause, seconds) for (it, cause), seconds in by_state.items() if it is Activity.TRAINING]
     moves = [((Activity.SETTING_UP, cause), -seconds) for cause, seconds in trained]
-    return Ledger(closed=(*moves, *(((Activity.TRAINING, cause), seconds) for cause, seconds in trained)))
+    return TimeCorrections(closed=(*moves, *(((Activity.TRAINING, cause), seconds) for cause, seconds in trained)))
 
 
-def follow(ledger: Ledger, job: Job, by_state: Spent) -> Ledger:
-    """Return the ledger after a change of the job."""
-    last, running = ledger.round, job.running if job.ending is None else None
+def follow(corrections: TimeCorrections, job: Job, by_state: Spent) -> TimeCorrections:
+    """Return the corrections after a change of the job."""
+    last, running = corrections.round, job.running if job.ending is None else None
     if last is not None and running is not None and running.uid == last.uid:
         # A restarted daemon has no running round until the nodes have returned it.
-        return ledger if last.during is None else replace(ledger, round=replace(last, during=None))
+        return corrections if last.during is None else replace(corrections, round=replace(last, during=None))
     if last is not None and last.during is None:
         succeeded = job.ending is not None and job.ending.outcome is Outcome.SUCCEEDED
-        ledger = replace(ledger, round=replace(last, during=_during(last, by_state), succeeded=succeeded))
+        corrections = replace(corrections, round=replace(last, during=_during(last, by_state), succeeded=succeeded))
     if running is None or activity(job) is not Activity.TRAINING:
-        return ledger
-    closed, kept = _close(ledger, by_state)
+        return corrections
+    closed, kept = _close(corrections, by_state)
     cause = None if job.last_cause is None else job.last_cause.kind
     new = RoundTime(uid=running.uid, cause=cause, before=tuple(by_state.items()))
-    ledger = replace(ledger, costs=ledger.all_costs)
-    return replace(ledger, closed=tuple(add(closed).items()), kept=kept[-STRETCHES_MAX:], round=new)
+    corrections = replace(corrections, costs=corrections.all_costs)
+    return replace(corrections, closed=tuple(add(closed).items()), kept=kept[-STRETCHES_MAX:], round=new)
 
 
-def add_tally(ledger: Ledger, tally: Tally, now: float) -> Ledger:
-    """Return the ledger with the tally of one node."""
-    last = ledger.round
+def add_tally(corrections: TimeCorrections, tally: Tally, now: float) -> TimeCorrections:
+    """Return the corrections with the tally of one node."""
+    last = corrections.round
     if last is None or last.uid != tally.round_uid:
-        return ledger
-    if tally.last_step is None and ledger.is_measured:
-        return ledger  # other workers report their steps, and a count would hide those numbers
+        return corrections
+    if tally.last_step is None and corrections.is_measured:
+        return corrections  # other workers report their steps, and a count would hide those numbers
     first_at = now - tally.age_s
-    replaces_count = tally.last_step is not None and not ledger.is_measured
+    replaces_count = tally.last_step is not None and not corrections.is_measured
     if last.tally is not None and last.tally.round_uid and not replaces_count:
         tally, first_at = last.tally.merge(tally), min(first_at, last.first_at)
-    is_measured = ledger.is_measured or tally.last_step is not None
-    return replace(ledger, has_steps=True, is_measured=is_measured, round=replace(last, tally=tally, first_at=first_at))
+    is_measured = corrections.is_measured or tally.last_step is not None
+    return replace(
+        corrections, has_steps=True, is_measured=is_measured, round=replace(last, tally=tally, first_at=first_at)
+    )
 
 
-def add_step(ledger: Ledger, step: int, now: float) -> Ledger:
-    """Return the ledger with a step of a client that sends no tally. All time between two such steps counts as work."""
-    last = ledger.round
+def add_step(corrections: TimeCorrections, step: int, now: float) -> TimeCorrections:
+    """Return the corrections with a step of a client that sends no tally. All time between two such steps counts as
+    work."""
+    last = corrections.round
     if last is None or last.during is not None:
-        return ledger
+        return corrections
     if last.tally is None:
         return replace(
-            ledger, has_steps=True, round=replace(last, tally=Tally(first_step=step, last_step=step), first_at=now)
+            corrections, has_steps=True, round=replace(last, tally=Tally(first_step=step, last_step=step), first_at=now)
         )
     if last.tally.round_uid or step == last.tally.last_step:
-        return ledger
+        return corrections
     span_s, steps = now - last.first_at, max(step - (last.tally.first_step or 0), last.tally.advanced)
     tally = replace(last.tally, span_s=span_s, worked_s=span_s, intervals=steps, advanced=steps, last_step=step)
-    return replace(ledger, round=replace(last, tally=tally))
+    return replace(corrections, round=replace(last, tally=tally))
 
 
-def time_spent(ledger: Ledger, by_state: Spent) -> Spent:
+def time_spent(corrections: TimeCorrections, by_state: Spent) -> Spent:
     """Return what the time of a job was spent on. Without steps, all time in which workers ran counts as training.
 
     Rule "Goodput": Only the time in steps that were kept counts as training. Each node reports a tally of its round,
@@ -140,13 +144,13 @@ def time_spent(ledger: Ledger, by_state: Spent) -> Spent:
     The test compares 500 simulated jobs with what their workers really did. Each activity is within two percentage
     points.
     """
-    if not ledger.has_steps:
+    if not corrections.has_steps:
         return by_state
     unsplit = (
         ((Activity.SETTING_UP if it is Activity.TRAINING else it, cause), seconds)
         for (it, cause), seconds in by_state.items()
     )
-    return {doing: s for doing, s in add(unsplit, _close(ledger, by_state)[0]).items() if s > ROUNDING_S}
+    return {doing: s for doing, s in add(unsplit, _close(corrections, by_state)[0]).items() if s > ROUNDING_S}
 
 
 def catch_up(counters: Spent, spent: Spent) -> Spent:
@@ -179,18 +183,18 @@ def _during(round_: RoundTime, by_state: Spent) -> Entries:
     return tuple(add(by_state.items(), negated(round_.before)).items()) if round_.during is None else round_.during
 
 
-def _close(ledger: Ledger, by_state: Spent) -> tuple[Entries, tuple[Stretch, ...]]:
+def _close(corrections: TimeCorrections, by_state: Spent) -> tuple[Entries, tuple[Stretch, ...]]:
     """Return the corrections and the kept steps of all rounds."""
-    last = ledger.round
+    last = corrections.round
     if last is None or (tally := last.tally) is None:
-        return ledger.closed, ledger.kept
+        return corrections.closed, corrections.kept
     during = _during(last, by_state)
     ran_s = sum(seconds for (it, _), seconds in during if it is Activity.TRAINING)
     stopping_s = sum(seconds for (it, _), seconds in during if it is Activity.STOPPING)
     parts, steps_s = _split(last, tally, ran_s + stopping_s, stopping_s)
     moves = [((it, last.cause), seconds) for it, seconds in parts]
     moves += [((Activity.SETTING_UP, last.cause), -ran_s), ((Activity.STOPPING, last.cause), -stopping_s)]
-    kept = list(ledger.kept)
+    kept = list(corrections.kept)
     if tally.first_step is not None and tally.last_step is not None:
         stride = tally.advanced / tally.intervals if tally.advanced and tally.intervals else 1.0
         began_after = tally.first_step - stride
@@ -201,7 +205,7 @@ def _close(ledger: Ledger, by_state: Spent) -> tuple[Entries, tuple[Stretch, ...
             if steps < it.steps:
                 kept.append(Stretch(it.cause, began_after, it.steps - steps, it.seconds - lost_s))
         kept.append(Stretch(last.cause, tally.last_step, tally.advanced + stride, steps_s))
-    return (*ledger.closed, *moves), tuple(kept)
+    return (*corrections.closed, *moves), tuple(kept)
 
 
 def _split(

@@ -9,7 +9,7 @@ from rendezvousd.common.notices import OUTAGE_S
 from rendezvousd.core.failures import verdicts
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import Node, NodeReport, NodeUid
-from rendezvousd.core.status.state import Loss
+from rendezvousd.core.status.state import LostNode
 
 LOSSES_KEPT = 32
 LOSS_SHOWN_S = 60.0  # far longer than a heartbeat
@@ -53,7 +53,9 @@ def settle(job: Job) -> Job:
 
 def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
     lean = Node(uid=node.uid, name=node.name, arrival=node.arrival, spec=node.spec, machine=node.machine)
-    return replace(job, status=replace(job.status, losses=(*job.status.losses, Loss(lean, why, now))[-LOSSES_KEPT:]))
+    return replace(
+        job, status=replace(job.status, losses=(*job.status.losses, LostNode(lean, why, now))[-LOSSES_KEPT:])
+    )
 
 
 def for_nodes(job: Job, now: float) -> Hosts:
@@ -83,7 +85,7 @@ def _silent_machines(job: Job) -> tuple[str, ...]:
     return tuple(sorted({node.machine or node.name for node in nodes})[:LOSSES_KEPT])
 
 
-def _lost_host(loss: Loss) -> LostHost:
+def _lost_host(loss: LostNode) -> LostHost:
     machine = loss.node.machine or loss.node.name
     text = f"{host_of(loss.node.name, machine)} was lost: {loss.why}"
     return LostHost(node_uid=loss.node.uid, machine=machine, text=text)

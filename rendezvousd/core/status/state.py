@@ -9,7 +9,7 @@ from rendezvousd.core.membership.node import Node
 from rendezvousd.core.work import Reached
 
 
-class Loss(Struct, frozen=True):
+class LostNode(Struct, frozen=True):
     """A node whose lease has expired."""
 
     node: Node
@@ -26,7 +26,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     went_back_round: InHistory[int] = 0
     went_back_steps: InHistory[tuple[int, int] | None] = None  # from which step, and to which
     not_resumed: OnNodes[tuple[int, str]] = (0, "")  # the last round that did not continue from a rescue, and why
-    losses: Transient[tuple[Loss, ...]] = ()  # the latest ones
+    losses: Transient[tuple[LostNode, ...]] = ()  # the latest ones
     notifier: Transient[str] = ""  # its uid; see notifier.py
     notifier_flaws: Transient[tuple[int, ...]] = ()  # when it was chosen; empty: it is gone
     end_reporter: Transient[str] = ""  # uid of the notifier that reports that all nodes leave

@@ -34,7 +34,7 @@ class Done:
 
 
 @dataclass(slots=True)
-class _Entry:
+class _Change:
     """One change: the new content of a record, or None to remove it, and the call with an op id that made it."""
 
     name: str
@@ -58,7 +58,7 @@ class Journal:
         """`records` has the names of the records that exist."""
         self.number = 0  # number of changes so far
         self._taken = 0
-        self._entries: deque[_Entry] = deque()
+        self._entries: deque[_Change] = deque()
         self._batch = max((number(name) for name in records if name.startswith(OPS)), default=0)
         self._batch_of: dict[str, int] = {}  # record that has this op id
         self._left: dict[int, int] = {}  # number of remembered op ids by record
@@ -121,7 +121,7 @@ class Journal:
 
     def _note(self, name: str, data: bytes | None) -> None:
         self.number += 1
-        self._entries.append(_Entry(name, data))
+        self._entries.append(_Change(name, data))
 
 
 def item_name(at: int, queue: str) -> str:

@@ -17,6 +17,7 @@ from rendezvousd.core.membership import lease_math, lost, recover, worker_lease
 from rendezvousd.core.persistence import slow_write
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Delivery
+from rendezvousd.engine.founder import Founder
 from rendezvousd.engine.namespaces import Lifetimes
 from rendezvousd.engine.node_leases import NodeLease, NodeLeases
 from tests.daemon.sim import (
@@ -70,7 +71,7 @@ BY_ENGINE: dict[str, Mutation] = {
         "row.stream is not stream",
     ),
     "a launcher that missed the end starts the job again": (
-        Engine._which_job,
+        Founder.which_job,
         "(why := self._finished.get(report.watermark.job_uid)) is not None",
         "(why := None) is not None",
     ),

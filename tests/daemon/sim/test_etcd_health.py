@@ -6,19 +6,19 @@ import asyncio
 
 import pytest
 
-from rendezvousd.backends.etcd_errors import EtcdError, EtcdUnknown, Trouble
-from rendezvousd.backends.etcd_health import Health
+from rendezvousd.backends.etcd_errors import EtcdError, EtcdTrouble, EtcdUnknown
+from rendezvousd.backends.etcd_health import EtcdHealth
 from tests.support.simloop import simulate
 
 
 def test_lasting_trouble_is_logged_every_minute(caplog: pytest.LogCaptureFixture) -> None:
-    failure = EtcdUnknown(Trouble.UNREACHABLE, "connection refused")
+    failure = EtcdUnknown(EtcdTrouble.UNREACHABLE, "connection refused")
 
     async def statuses() -> dict[str, EtcdError]:
         return {"etcd-1": failure}
 
     async def story() -> None:
-        health = Health(statuses)
+        health = EtcdHealth(statuses)
         for _ in range(150):
             health.failed("etcd-1", "/Range", failure)
             await asyncio.sleep(1)

@@ -11,7 +11,7 @@ import pytest
 from rdzv.net.exchange import STEP_S
 from rdzv.node.connection import convert as launcher
 from rdzv.node.launcher.survey import check
-from rendezvousd.common.paths import GLOO, Path, Paths, Result, Trouble
+from rendezvousd.common.paths import GLOO, Path, Paths, PathTrouble, Result
 from rendezvousd.common.vitals import NETWORK, Alert
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.rpc.render import Renderer
@@ -67,7 +67,7 @@ def test_one_node_behind_a_firewall_and_one_with_another_torch_are_named_with_co
         exchanges[own_key] += 1
         exchanges[key] += 1
         await asyncio.sleep(STEP_S if path in blocked.paths else 0.001)
-        return Result(Trouble.NO_ANSWER if path in blocked.paths else Trouble.NONE)
+        return Result(PathTrouble.NO_ANSWER if path in blocked.paths else PathTrouble.NONE)
 
     async def run(number, node, renderer):
         node.report()  # it has received its seat

@@ -8,7 +8,7 @@ import pytest
 from rdzv.node.agent.orders import Topic
 from rendezvousd.common.model import NO_RETRY
 from rendezvousd.core.failures import outages
-from rendezvousd.core.failures.ledger import Ledger
+from rendezvousd.core.failures.ledger import FaultLedger
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.persistence.memo import from_memo, to_memo
 from rendezvousd.core.rescue import resumes
@@ -243,7 +243,7 @@ def test_the_invariants_find_a_missing_guard(guard, instead, invariant):
 
 
 @pytest.mark.parametrize(
-    "memo", [b"", b"\xc1", b"\x91" * 4000, bytes(5000), to_memo(Streak(age_s=float("nan")), Ledger())], ids=len
+    "memo", [b"", b"\xc1", b"\x91" * 4000, bytes(5000), to_memo(Streak(age_s=float("nan")), FaultLedger())], ids=len
 )
 def test_a_damaged_memo_is_ignored(memo):
     assert from_memo(memo) is None

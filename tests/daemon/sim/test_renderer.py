@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.persistence import copies
 from rendezvousd.common.model import WorkerGroupPhase
-from rendezvousd.common.verdicts import Verdict
+from rendezvousd.common.verdicts import RoundVerdict
 from rendezvousd.core.events import CloseRequested
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.membership.job_spec import JobSpec
@@ -131,8 +131,8 @@ def test_a_large_job_repeats_its_memo_only_until_a_node_has_it(monkeypatch) -> N
 
 
 def test_a_node_keeps_a_memo_that_a_reply_omits() -> None:
-    agent = AgentSim().running().agent.with_remembered(verdict=Verdict(round=1, memo=b"kept"))
-    desired = replace(agent.desired_state, work=replace(agent.desired_state.work, verdict=Verdict(round=1)))
+    agent = AgentSim().running().agent.with_remembered(verdict=RoundVerdict(round=1, memo=b"kept"))
+    desired = replace(agent.desired_state, work=replace(agent.desired_state.work, verdict=RoundVerdict(round=1)))
     assert copies.received(agent, desired)[0].remembered.verdict.memo == b"kept"
 
 

@@ -9,12 +9,12 @@ import psutil
 from rendezvousd.app.event_command import EventCommand
 from rendezvousd.common import notices
 from rendezvousd.common.hosts import BadHost, Hosts, LostHost
-from rendezvousd.common.notices import ALERT, BAD_HOST, END, LOST_HOST, Event, Queue
+from rendezvousd.common.notices import ALERT, BAD_HOST, END, LOST_HOST, HookEvent, Queue
 from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER, SLOW_RANK, STALL, Alert
 
 
 def messages(*states):
-    seen, found = notices.Seen(), []
+    seen, found = notices.SeenEvents(), []
     for now, hosts, alerts in states:
         seen, events = notices.find(seen, hosts, alerts, now)
         found += events
@@ -50,8 +50,12 @@ def test_an_alert_that_differs_only_in_its_numbers_is_sent_once_an_hour():
 
 
 def test_waiting_events_keep_their_order_and_their_kinds():
-    events = [Event(ALERT, ("1",), alert=STALL), Event(ALERT, ("2",), alert=SLOW_RANK), Event(BAD_HOST, ("3",))]
-    events += [Event(END, ("4",)), Event(ALERT, ("5",), alert=STALL), Event(END, ("6",))]
+    events = [
+        HookEvent(ALERT, ("1",), alert=STALL),
+        HookEvent(ALERT, ("2",), alert=SLOW_RANK),
+        HookEvent(BAD_HOST, ("3",)),
+    ]
+    events += [HookEvent(END, ("4",)), HookEvent(ALERT, ("5",), alert=STALL), HookEvent(END, ("6",))]
     queue = Queue(spent_until=1e9)
     for event in events:
         queue = queue.put(event)
@@ -65,9 +69,9 @@ def test_a_command_that_hangs_is_killed_and_delays_no_other_job(tmp_path, caplog
 
     async def scene():
         runner = EventCommand(command, {"PATH": "/usr/bin:/bin", "RENDEZVOUSD_TOKEN": "made-up-secret-0"}, limit_s=2)
-        runner.put("slow", Event(ALERT, ("hangs",)))
-        runner.put("slow", Event(END, ("over",)))
-        runner.put("other", Event(END, (text,)))
+        runner.put("slow", HookEvent(ALERT, ("hangs",)))
+        runner.put("slow", HookEvent(END, ("over",)))
+        runner.put("other", HookEvent(END, (text,)))
         while not out.exists() or out.read_text().count("\n") < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         await runner.close()

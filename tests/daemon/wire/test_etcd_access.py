@@ -13,24 +13,14 @@ from pathlib import Path
 import pytest
 
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
-from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
+from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, EtcdTrouble
 from rendezvousd.common import aio
 from rendezvousd.config.load import ConfigError, load
 from rendezvousd.config.options import EtcdOptions
 from rendezvousd.leader.etcd_arbiter import access
 from tests.support import needs
 from tests.support.daemon import DaemonProcess, daemon
-from tests.support.etcd import (
-    PATIENCE_S,
-    EtcdCluster,
-    EtcdMember,
-    connected,
-    etcd,
-    failing,
-    put,
-    trouble,
-    until,
-)
+from tests.support.etcd import PATIENCE_S, EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until
 from tests.support.proxy import Proxy
 from tests.support.wire.secured_etcd import Authority, lock_up, speak_tls
 
@@ -88,9 +78,9 @@ def test_a_wrong_password_a_missing_one_and_a_forbidden_key_have_different_error
     async def story(cluster: EtcdCluster) -> None:
         lock_up(cluster.members[0])
         for user, password, wanted in (
-            ("root", "wrong", Trouble.PASSWORD),
-            ("", "", Trouble.PASSWORD),
-            ("guest", "guest's", Trouble.DENIED),
+            ("root", "wrong", EtcdTrouble.PASSWORD),
+            ("", "", EtcdTrouble.PASSWORD),
+            ("guest", "guest's", EtcdTrouble.DENIED),
         ):
             async with connected(as_user(user, password, *cluster.endpoints)) as client:
                 failure = await failing(client, put(b"a"))
@@ -100,7 +90,7 @@ def test_a_wrong_password_a_missing_one_and_a_forbidden_key_have_different_error
         async with connected(as_user("guest", "guest's", *cluster.endpoints)) as client:
             with pytest.raises(EtcdRefused) as caught:
                 await anext(client.watch(PREFIX, after=1))
-            assert caught.value.trouble is Trouble.DENIED
+            assert caught.value.trouble is EtcdTrouble.DENIED
 
     with etcd(tmp_path, program=program) as cluster:
         aio.run(story(cluster))
@@ -114,7 +104,7 @@ def test_a_changed_password_is_read_again(tmp_path: Path) -> None:
         options = EtcdOptions(endpoints=cluster.endpoints, user="root", password_file=str(file))
         lock_up(member)
         async with connected(access(options)) as client:
-            assert (await failing(client, put(b"a"))).trouble is Trouble.PASSWORD
+            assert (await failing(client, put(b"a"))).trouble is EtcdTrouble.PASSWORD
             file.write_text("root's\n")
             assert (await client.txn(put(b"a"))).succeeded
 
@@ -146,7 +136,7 @@ def test_each_tls_mistake_has_its_own_error_text(tmp_path: Path, program: Path |
 
     async def reports_tls_error(member: EtcdMember, tls: Access, words: str) -> None:
         async with connected(tls) as client:
-            await trouble(client, Trouble.UNREACHABLE, words)
+            await trouble(client, EtcdTrouble.UNREACHABLE, words)
 
     async def works(member: EtcdMember, tls: Access) -> None:
         async with connected(tls) as client:
@@ -196,7 +186,7 @@ def test_certificates_may_be_replaced_while_the_daemon_runs(tmp_path: Path, prog
             await client.persist(lambda: client.txn(put(PREFIX + b"1")))
             await until(lambda: PREFIX + b"1" in seen)
             speak_tls(member, new.directory / "etcd", clients=new)
-            await trouble(client, Trouble.UNREACHABLE, "not signed by the CA in --etcd-ca")
+            await trouble(client, EtcdTrouble.UNREACHABLE, "not signed by the CA in --etcd-ca")
             (files / "daemon.key").unlink()
             install(new, "ca.pem", "daemon.pem")
             for _ in range(3):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access
-from rendezvousd.backends.etcd_errors import EtcdError, Trouble
+from rendezvousd.backends.etcd_errors import EtcdError, EtcdTrouble
 from rendezvousd.common import aio
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.errors import NotLeader
@@ -387,14 +387,14 @@ def test_writes_wait_for_a_quorum_a_restart_and_a_new_leader_of_etcd_and_none_is
             other.freeze()
             another.freeze()
             writing = asyncio.create_task(write(5))
-            await until(lambda: client.health.trouble is Trouble.NO_QUORUM)
+            await until(lambda: client.health.trouble is EtcdTrouble.NO_QUORUM)
             other.thaw()
             another.thaw()
             await writing
             for member in cluster.members:
                 member.kill()
             writing = asyncio.create_task(write(5))
-            await until(lambda: client.health.trouble is Trouble.UNREACHABLE)
+            await until(lambda: client.health.trouble is EtcdTrouble.UNREACHABLE)
             for member in cluster.members:
                 member.start()
             await writing
@@ -417,7 +417,7 @@ def test_a_write_waits_until_there_is_space(tmp_path: Path) -> None:
                     big = pb.PutRequest(key=b"big", value=bytes(1 << 20))
                     await client.txn(pb.TxnRequest(success=[pb.RequestOp(put=big)]))
             writing = asyncio.create_task(backend.write(job(arrivals=5), expected=revision))
-            await until(lambda: client.health.trouble is Trouble.OUT_OF_SPACE)
+            await until(lambda: client.health.trouble is EtcdTrouble.OUT_OF_SPACE)
             await compact(client, (await client.range(b"big")).header.revision)
             member.ask("maintenance/defragment")
             for alarm in member.ask("maintenance/alarm", action="GET")["alarms"]:

@@ -11,7 +11,7 @@ import pytest
 
 from rendezvousd.backends import etcd_health
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
-from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
+from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdTrouble, EtcdUnknown
 from rendezvousd.common import aio
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.support import needs
@@ -101,7 +101,7 @@ def test_requests_that_etcd_does_not_accept_are_refused_at_once(tmp_path: Path) 
             ):
                 with pytest.raises(EtcdRefused) as caught:
                     await client.persist(lambda request=request: client.txn(request))  # type: ignore[misc]
-                assert caught.value.trouble is Trouble.MISUSED
+                assert caught.value.trouble is EtcdTrouble.MISUSED
             big = bytes(1 << 20)
             for number in range(6):
                 await client.txn(put(PREFIX + b"%d" % number, big))
@@ -184,10 +184,10 @@ def test_a_watch_on_a_stopped_member_continues_on_another_one(tmp_path: Path) ->
 def test_a_learner_is_reported_and_replaced_by_a_voting_member(tmp_path: Path, program: Path | None) -> None:
     async def story(learner: EtcdMember, voter: EtcdMember) -> None:
         async with connected(Access(endpoints=(learner.endpoint,))) as client:
-            await trouble(client, Trouble.LEARNER, f"only {learner.endpoint} answers")
+            await trouble(client, EtcdTrouble.LEARNER, f"only {learner.endpoint} answers")
             voter.freeze()
         async with connected(Access(endpoints=(learner.endpoint, voter.endpoint))) as client:
-            await trouble(client, Trouble.LEARNER, f"{voter.endpoint}: ")
+            await trouble(client, EtcdTrouble.LEARNER, f"{voter.endpoint}: ")
             voter.thaw()
             await client.persist(lambda: client.txn(put(b"a")))
             await until(lambda: client.health.describe() == "")
@@ -218,7 +218,7 @@ def test_close_ends_current_and_later_calls(tmp_path: Path) -> None:
             asyncio.ensure_future(client.keep_alive(lease)),
             asyncio.ensure_future(client.persist(lambda: client.txn(put(b"a")))),
         ]
-        await trouble(client, Trouble.SLOW)  # all are now under way, or about to retry
+        await trouble(client, EtcdTrouble.SLOW)  # all are now under way, or about to retry
         await client.close()
         pending += [asyncio.ensure_future(client.range(b"a")), asyncio.ensure_future(client.keep_alive(lease))]
         for outcome in await asyncio.gather(*pending, return_exceptions=True):
@@ -253,7 +253,7 @@ def test_a_missing_quorum_is_reported_and_a_watch_continues_after_it(tmp_path: P
             keys = await put_many(client, 5)
             for member in others:
                 member.freeze()
-            await trouble(client, Trouble.NO_QUORUM, "knows no leader")
+            await trouble(client, EtcdTrouble.NO_QUORUM, "knows no leader")
             writing = asyncio.create_task(put_many(client, 5, start=5))
             for member in others:
                 member.thaw()
@@ -272,15 +272,15 @@ def test_unreachable_slow_and_healthy_are_told_apart(tmp_path: Path) -> None:
         async with connected(cluster.access()) as client:
             await client.range(b"a")
             member.freeze()
-            await trouble(client, Trouble.SLOW, "0 of 1 endpoint answers")
+            await trouble(client, EtcdTrouble.SLOW, "0 of 1 endpoint answers")
             member.thaw()
             await client.persist(lambda: client.range(b"a"))
             await until(lambda: client.health.describe() == "")
             member.kill()
-            await trouble(client, Trouble.UNREACHABLE)
+            await trouble(client, EtcdTrouble.UNREACHABLE)
             member.start()
             await client.persist(lambda: client.txn(put(b"a")))
-            await until(lambda: client.health.trouble is not Trouble.UNREACHABLE)
+            await until(lambda: client.health.trouble is not EtcdTrouble.UNREACHABLE)
 
     with etcd(tmp_path) as cluster:
         aio.run(story(cluster))
@@ -301,7 +301,7 @@ def test_without_space_writes_are_refused_and_it_is_reported_until_there_is_spac
                     await client.txn(put(b"big", value))
                 except EtcdRefused as error:
                     refused = error
-            assert refused.trouble is Trouble.OUT_OF_SPACE
+            assert refused.trouble is EtcdTrouble.OUT_OF_SPACE
             await client.range(b"big")  # reads succeed, which does not mean that etcd is healthy
             assert "etcd is out of space" in client.health.describe()
             with pytest.raises(EtcdRefused, match="out of space"):

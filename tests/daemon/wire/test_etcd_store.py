@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rendezvousd.backends.etcd_client import EtcdClient
-from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
+from rendezvousd.backends.etcd_errors import EtcdTrouble, EtcdUnknown
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
@@ -160,7 +160,7 @@ def test_a_store_of_many_keys_is_read_in_few_pages_and_in_small_ones_if_necessar
                     pages += 1
                     page = await ask(start, end, limit=limit, revision=revision)
                     if slow and page.ByteSize() > 1 << 23:
-                        raise EtcdUnknown(Trouble.SLOW, "not answered in time")
+                        raise EtcdUnknown(EtcdTrouble.SLOW, "not answered in time")
                     return page
 
                 client.range = counted  # type: ignore[method-assign,assignment]

@@ -11,7 +11,7 @@ import pytest
 from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.store_calls import Caller, Declined, NoAnswer
 from rendezvousd.backends.etcd_endpoint import Access, Endpoint, Secrets
-from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
+from rendezvousd.backends.etcd_errors import EtcdTrouble, EtcdUnknown
 from rendezvousd.backends.etcd_health import diagnose
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
@@ -38,7 +38,7 @@ def test_write_order_an_attempt_that_commits_late_changes_nothing(tmp_path):
                 client.txn = held
 
             for value in (b"1", b"2", None, b"3"):
-                hold_next(EtcdUnknown(Trouble.SLOW, "timed out"))
+                hold_next(EtcdUnknown(EtcdTrouble.SLOW, "timed out"))
                 await (stores.drop("job") if value is None else stores.write("job", {"key": value}))
                 for request in late:
                     await txn(request)
@@ -156,4 +156,4 @@ def test_a_lost_quorum_is_named_if_the_status_needs_a_token(has_leader):
             await server.stop(None)
 
     found = aio.run(story())
-    assert (found and found[0]) is (None if has_leader else Trouble.NO_QUORUM)
+    assert (found and found[0]) is (None if has_leader else EtcdTrouble.NO_QUORUM)

@@ -9,7 +9,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
-from rendezvousd.rpc.health import Health
+from rendezvousd.rpc.health import HealthService
 from rendezvousd.rpc.reflection import add_reflection
 
 Reply = health_pb2.HealthCheckResponse
@@ -17,7 +17,7 @@ Reply = health_pb2.HealthCheckResponse
 
 def play(scene):
     async def serve():
-        server, health = grpc.aio.server(), Health()
+        server, health = grpc.aio.server(), HealthService()
         health.add_to(server)
         add_reflection(server)
         endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from rendezvousd.common.notices import END, Event, message
+from rendezvousd.common.notices import END, HookEvent, message
 from tests.support import needs
 from tests.support.paths import ROOT
 
@@ -31,7 +31,7 @@ def post(chat):
     lines = re.search(
         rf"^# {chat}.*?\n(.*?)\n(\n|```)", (ROOT / "docs/clusters/bad-hosts.md").read_text(), re.M | re.S
     )[1]
-    variables, stdin = message(Event(END, (TEXT,), exit_code=1), "job")
+    variables, stdin = message(HookEvent(END, (TEXT,), exit_code=1), "job")
     with HTTPServer(("127.0.0.1", 0), Webhook) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
         env = {**variables, "PATH": os.environ["PATH"], "WEBHOOK_URL": f"http://127.0.0.1:{server.server_port}/hook"}

@@ -16,10 +16,13 @@ from rendezvousd.config.options import EtcdOptions
 from rendezvousd.core.errors import Refusal
 from rendezvousd.core.job import Job
 from rendezvousd.core.settings import Timing
-from rendezvousd.engine import node_leases  # noqa: F401  # named, so that a mutation finds it
+from rendezvousd.engine import (
+    founder,
+    node_leases,  # noqa: F401  # named, so that a mutation finds it
+)
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.leader.leadership import Services, serve_terms
-from rendezvousd.rpc.daemon_info import About
+from rendezvousd.rpc.daemon_info import DaemonInfoService
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.rpc.store import StoreService
@@ -104,7 +107,7 @@ class SimDaemon:
         streams, store = RendezvousStreams(leader_gate, hosting), StoreService(leader_gate)
         office = Services(leader_gate, streams, store, _Health())  # type: ignore[arg-type]
         self.operator = OperatorService(leader_gate)
-        about = About(leader_gate, self.config.backend, hosting)
+        about = DaemonInfoService(leader_gate, self.config.backend, hosting)
 
         async def get_daemon(_: object, context: Any) -> None:
             await context.read()
@@ -229,6 +232,7 @@ def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
     return [
         (leadership, "MemoryBackend", _Memory),
         (engine, "secrets", secrets),
+        (founder, "secrets", secrets),
         (etcd, "secrets", secrets),
         (etcd_client, "random", SimpleNamespace(uniform=lambda a, b: _world().current.chance.uniform(a, b))),
         (election, "boottime", lambda: _world().current.clock()),

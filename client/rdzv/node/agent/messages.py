@@ -12,7 +12,7 @@ from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import COLLECTIVE, IN_DOUBT, NOT_FINITE, PROBED, SPAWN, Outcome
 from rendezvousd.common.text import headline, listed
-from rendezvousd.common.verdicts import Resume, Verdict
+from rendezvousd.common.verdicts import Resume, RoundVerdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
@@ -369,7 +369,7 @@ def not_rescued(why: str) -> str:
     return f"this node rescues nothing: {why}"
 
 
-def about_rescue(verdict: Verdict) -> str:
+def about_rescue(verdict: RoundVerdict) -> str:
     """Return what the next round does with a rescue that was suspected."""
     does = {
         Resume.PROBE: "probing one step without the rescue",

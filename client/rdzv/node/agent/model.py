@@ -35,7 +35,7 @@ from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceHosts, ServiceState
-from rendezvousd.common.verdicts import Recap, Resume, Verdict
+from rendezvousd.common.verdicts import Recap, Resume, RoundVerdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
 # ------------------------------------------------------------------------------------------------ daemon to node
@@ -186,7 +186,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
     awaited_services: str = ""  # no worker that trains starts until it is empty
-    verdict: Verdict = Verdict()
+    verdict: RoundVerdict = RoundVerdict()
     checkpoints: Checkpoints = NO_CHECKPOINTS
     awaits_save: str = ""  # to print
     hosts: Hosts = Hosts()
@@ -349,7 +349,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     saves: bool = False  # as in Work
     vitals: Vitals = Vitals()
     sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
-    verdict: Verdict = Verdict()  # about the round before
+    verdict: RoundVerdict = RoundVerdict()  # about the round before
     is_stranded: bool = False  # as in Recap
     late_error: int = 0  # the same
     resize_cost_s: int = 0  # the same

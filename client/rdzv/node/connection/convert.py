@@ -55,7 +55,7 @@ from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.services import ServiceHosts
 from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.trainings import remember
-from rendezvousd.common.verdicts import Recap, Resume, Verdict
+from rendezvousd.common.verdicts import Recap, Resume, RoundVerdict
 from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import (
@@ -104,7 +104,7 @@ _failure_fields = _shared(Failure, pb.Failure)
 _bad_host_fields = _shared(BadHost, pb.BadHost)
 _lost_host_fields = _shared(LostHost, pb.LostHost)
 _recap_fields = _shared(Recap, pb.Recap)
-_verdict_fields = _shared(Verdict, pb.Verdict, without=("resume",))
+_verdict_fields = _shared(RoundVerdict, pb.Verdict, without=("resume",))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,9 +338,9 @@ def _recap_pb(recap: Recap) -> pb.Recap:
     return pb.Recap(**_recap_fields(recap), ran_ms=round(recap.ran_s * 1000), outage_timeout_ms=timeout_ms)
 
 
-def _verdict(verdict: pb.Verdict) -> Verdict:
+def _verdict(verdict: pb.Verdict) -> RoundVerdict:
     resume = Resume(verdict.resume) if 0 <= verdict.resume <= max(Resume) else Resume.USUAL
-    return Verdict(**_verdict_fields(verdict), resume=resume)
+    return RoundVerdict(**_verdict_fields(verdict), resume=resume)
 
 
 def _hosts(hosts: pb.Hosts) -> Hosts:

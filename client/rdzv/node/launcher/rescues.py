@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rdzv.node.processes.supervisor import Supervisor
     from rendezvousd.common.aio import TaskGroup
     from rendezvousd.common.model import Progress
-    from rendezvousd.common.verdicts import Verdict
+    from rendezvousd.common.verdicts import RoundVerdict
 
 
 class Rescues(Protocol):
@@ -37,7 +37,7 @@ class Rescues(Protocol):
         """Note the state of the agent, after each of its steps."""
         return
 
-    def expect(self, verdict: Verdict) -> None:
+    def expect(self, verdict: RoundVerdict) -> None:
         """Note the verdict about the last round, before `prepare_round`."""
         return
 

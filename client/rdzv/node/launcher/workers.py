@@ -59,7 +59,7 @@ from rendezvousd.common.memory import limit_bytes
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.releases import MixedReleasesError
 from rendezvousd.common.text import exception_at, was_cut
-from rendezvousd.common.verdicts import Verdict
+from rendezvousd.common.verdicts import RoundVerdict
 
 _RAISED = 1  # Python's exit code after an exception
 _NO_SCRIPT = 2  # Python's exit code when it cannot open the script
@@ -194,7 +194,7 @@ class Workers:
             )
         return commands
 
-    def expect(self, verdict: Verdict) -> None:
+    def expect(self, verdict: RoundVerdict) -> None:
         """Note the verdict about the last round, before `commands`."""
         self.stdio.known_error = verdict.error if verdict.is_try else 0
         self.rescues.expect(verdict)

@@ -47,7 +47,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Resumed
 from rendezvousd.common.text import one_line
 from rendezvousd.common.trainings import remember
-from rendezvousd.common.verdicts import Resume, Verdict, automatic_timeout_s
+from rendezvousd.common.verdicts import Resume, RoundVerdict, automatic_timeout_s
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -104,7 +104,7 @@ class ActiveRescues:
         self._has_new_training = asyncio.Event()
         self._is_hurried = asyncio.Event()
         self._has_begun = False  # the present workers have come to a training
-        self.verdict = Verdict()  # about the round before that of the present or next workers
+        self.verdict = RoundVerdict()  # about the round before that of the present or next workers
         self._has_aside = False  # as in the newest verdict
         self._left_aside: set[str] = set()  # the trainings from before the job has stepped aside
         self._tasks: aio.TaskGroup | None = None
@@ -146,7 +146,7 @@ class ActiveRescues:
                 for fact in self._status.poll():
                     self._on_fact(fact)
 
-    def expect(self, verdict: Verdict) -> None:
+    def expect(self, verdict: RoundVerdict) -> None:
         self.verdict = verdict
 
     def describe(self) -> str:

@@ -23,6 +23,7 @@ from rendezvousd.core.events import RestartRequested
 from rendezvousd.core.membership import lease_math
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.engine import actor as engine
+from rendezvousd.engine import founder
 from tests.daemon.sim.worker_lease.daemon import DaemonTerm
 from tests.daemon.sim.worker_lease.node import LeasedNode
 from tests.daemon.sim.worker_lease.plan import (
@@ -58,14 +59,14 @@ class LeaseWorld(machines.World):
     def play(self) -> float:
         """Return the overlap in seconds; 0: there is none. Raises AssertionError for any other error."""
         secrets, collects = vars(engine)["secrets"], gc.isenabled()
-        vars(engine)["secrets"] = SimpleNamespace(token_hex=self._token)
+        vars(engine)["secrets"] = vars(founder)["secrets"] = SimpleNamespace(token_hex=self._token)
         gc.disable()
         try:
             self.run(HORIZON_S, self._done)
             assert not self.failure, self.failure
             self.end()
         finally:
-            vars(engine)["secrets"] = secrets
+            vars(engine)["secrets"] = vars(founder)["secrets"] = secrets
             if collects:
                 gc.enable()
         overlap_s = min(self.node.gone_at, HORIZON_S) - self.successor_at if self.node.worker_started else 0.0

@@ -24,7 +24,7 @@ from rendezvousd.common.model import RescuePlan
 from rendezvousd.core.status import goodput
 from rendezvousd.core.status.history import Activity, activity
 from rendezvousd.engine.history import History
-from rendezvousd.rpc.convert import read_tally
+from rendezvousd.rpc.convert_progress import read_tally
 from rendezvousd.v1.values import tally_pb
 from tests.daemon.unit.engine.recorded_sim import RecordedSim
 from tests.support.job_sim import failure
@@ -268,13 +268,13 @@ def test_the_steps_of_an_old_launcher_give_an_upper_bound(new_job):
 def test_a_new_leader_gets_the_tally_of_a_round_that_broke_with_the_last_one(new_job):
     job = new_job()
     (history,) = job.sim.history.all()
-    stored = msgspec.json.encode(history.ledger)
+    stored = msgspec.json.encode(history.corrections)
     job.spend(Activity.SETTING_UP, 30)
     job.steps(1, 100)
     job.phase("checkpoint", 20)
     job.silent = {0}
     job.spend(Activity.STALLED, 10)
-    history.ledger = msgspec.json.decode(stored, type=goodput.Ledger)
+    history.corrections = msgspec.json.decode(stored, type=goodput.TimeCorrections)
     job.restart(after_step=100)
     job.steps(101, 110)
     job.check()
@@ -305,7 +305,7 @@ def test_the_training_of_an_old_history_stays_training(new_job):
     job.spend(Activity.TRAINING, 500)
     job.restart(after_step=0)
     (history,) = job.sim.history.all()
-    history.ledger = goodput.follow(goodput.adopt(history.spent), job.sim.job, history.spent)
+    history.corrections = goodput.follow(goodput.adopt(history.spent), job.sim.job, history.spent)
     job.spend(Activity.SETTING_UP, 50)
     job.steps(1, 50)
     job.check()

@@ -12,8 +12,7 @@ from rendezvousd.common.model import Rescued
 from rendezvousd.core.status.history import JobEventKind, what_happened
 from rendezvousd.core.work import Reached
 from rendezvousd.engine.timeline import Timeline
-from rendezvousd.rpc import convert as of_daemon
-from rendezvousd.rpc import replies
+from rendezvousd.rpc import convert_work, replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim
 from tests.node.unit.agent.rescuing_node import armed, breaks, says, writing
@@ -77,7 +76,7 @@ def test_what_a_node_knows_of_its_rescue_reaches_the_daemon():
     sim = writing()
     says(sim, 0, "not resumed", text="it is another training")
     says(sim, 1, "saved", text="rank 1 has rescued step 8")
-    work = of_daemon._work(of_node._work_pb(report(sim.agent).work))
+    work = convert_work.read_work(of_node._work_pb(report(sim.agent).work))
     assert (work.for_rescue.rescued, work.for_status.not_resumed) == (SAVED, "it is another training")
 
 

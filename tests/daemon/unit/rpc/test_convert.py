@@ -13,14 +13,14 @@ from immutables import Map
 from rdzv.node.agent.model import NodeReport, Rescuing, Returned, Work, WorkerGroup
 from rdzv.node.connection import convert as node
 from rendezvousd.common.model import Collective, Hang, Rescue, RescuePlan, RescueState, RoundUid, WorkerEvidence
-from rendezvousd.common.pauses import LongestPause, Pause, Pauses, StoppedPause
+from rendezvousd.common.pauses import LongestPause, Pauses, StoppedPause, WorkerPause
 from rendezvousd.core.assignment import Assigned
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.membership.state import Seat
 from rendezvousd.core.round import Round
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc import convert as daemon
-from rendezvousd.rpc import replies
+from rendezvousd.rpc import convert_work, replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 pytestmark = pytest.mark.smoke
@@ -139,7 +139,7 @@ def test_what_a_worker_does_arrives_complete() -> None:
     values = {
         "rank": 3, "local_rank": 4, "pid": 5, "idle_s": 6.0, "limit_s": 7.0, "process_state": "S", "moves_data": True,
         "stack": ("f (x.py:1)",), "answers": True, "no_stack": "why", "is_awaited": True, "steps": 9, "loader_pid": 10,
-        "pause": Pause(step=0, place=11, is_long=True, works=True), "waits_for": "terminal",
+        "pause": WorkerPause(step=0, place=11, is_long=True, works=True), "waits_for": "terminal",
         "living_threads": ("uploader at f (x.py:2)",),
     }  # fmt: skip
     sent = WorkerEvidence(**values, collectives=(Collective(**call),))  # type: ignore[arg-type]
@@ -156,7 +156,7 @@ def test_pauses_arrive_complete(step: int | None) -> None:
     stopped = StoppedPause(round=1, step=step, places=(2,), was_long=True, restarts=3, max_restarts=4, has_passed=True)
     sent = Pauses(longest=(LongestPause("upload", 400),), stopped=stopped)
     message = node._work_pb(Work(returned=Returned(pauses=sent)))
-    assert daemon._work(message).for_failures.pauses == sent
+    assert convert_work.read_work(message).for_failures.pauses == sent
     assert node._job_work(pb.JobWork(pauses=message.pauses)).pauses == sent
 
 
@@ -164,17 +164,17 @@ def test_pauses_arrive_complete(step: int | None) -> None:
 def test_a_rescue_arrives_complete(state: RescueState) -> None:
     sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8", is_local=True)
     assert pb.Rescue.State.Name(state) == state.name
-    assert daemon._work(node._work_pb(Work(rescuing=Rescuing(rescue=sent)))).for_rescue.rescue == sent
+    assert convert_work.read_work(node._work_pb(Work(rescuing=Rescuing(rescue=sent)))).for_rescue.rescue == sent
 
 
 @pytest.mark.parametrize("state", [-1, 6, 2**31 - 1])
 def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
-    found = daemon._work(
+    found = convert_work.read_work(
         pb.Work(rescue=pb.Rescue(state=state, step=2**64 - 1, text="a\n\x1b[2J" * 10**5))
     ).for_rescue.rescue
     assert (found.state, found.step) == (RescueState.NONE, daemon.NUMBER_MAX)
     assert found.text.isprintable()
-    assert len(found.text.encode()) < 2 * daemon.RESCUE_BYTES
+    assert len(found.text.encode()) < 2 * convert_work.RESCUE_BYTES
 
 
 def test_the_plan_of_a_rescue_arrives_complete_and_may_be_absent() -> None:

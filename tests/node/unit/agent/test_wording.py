@@ -14,7 +14,7 @@ from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome, WaitReason
-from rendezvousd.common.verdicts import Resume, Verdict
+from rendezvousd.common.verdicts import Resume, RoundVerdict
 from rendezvousd.core.rescue.resumes import SUSPECTED
 from rendezvousd.core.status.explain import explain_spare
 from tests.support.examples import SEAT, fits
@@ -150,7 +150,7 @@ LINES: dict[str, list[str]] = {
     "slots_in_the_way": [messages.slots_in_the_way(144 * 10**9)],
     "killed_beside_slots": [WARNINGS + messages.killed_beside_slots(10**9, has_trained=it) for it in (False, True)],
     "shards_not_written": [WARNINGS + messages.shards_not_written(agent_messages.STALLED)],
-    "about_rescue": [agent_messages.about_rescue(Verdict(resume=resume, why=SUSPECTED)) for resume in Resume],
+    "about_rescue": [agent_messages.about_rescue(RoundVerdict(resume=resume, why=SUSPECTED)) for resume in Resume],
     "finished_before": [messages.finished_before("/run/.rdzv-1.finished")],
     "changed": [WARNINGS + messages.changed("the installation of rendezvousd", 12)],
     "torn_save": [WARNINGS + messages.torn_save("out/last.pt")],

@@ -10,7 +10,7 @@ import pytest
 from rdzv.node.launcher.events import hosts_file
 from rdzv.node.launcher.events.bad_hosts import BadHostsFile
 from rdzv.node.schedulers.allocation import scheduler_host
-from rendezvousd.common.notices import ALERT, BAD_HOST, LOST_HOST, Event, Queue, message
+from rendezvousd.common.notices import ALERT, BAD_HOST, LOST_HOST, HookEvent, Queue, message
 
 NOON = 1769860800.0  # of 2026-01-31
 EDITED = "# our list\n\n  gpu1\t2026-01-31T11:00:00Z  Lüfter\ngpu2 2026-01-30 12:30+01:00 old\ngpu3 always hot\ngpu4"
@@ -103,9 +103,9 @@ def test_a_storm_is_summed_up_and_delays_no_bad_host():
     sent = []
     for second in range(1, 1000):
         if second <= 600:
-            queue = queue.put(Event(ALERT if second % 2 else LOST_HOST, (f"number {second}",)))
+            queue = queue.put(HookEvent(ALERT if second % 2 else LOST_HOST, (f"number {second}",)))
         if second == 100:
-            queue = queue.put(Event(BAD_HOST, ("bad",), ("gpu1",)))
+            queue = queue.put(HookEvent(BAD_HOST, ("bad",), ("gpu1",)))
         while queue.waiting and second >= queue.due_at():
             queue, event = queue.take(second)
             sent.append((second, event))
@@ -115,14 +115,14 @@ def test_a_storm_is_summed_up_and_delays_no_bad_host():
 
 
 def test_an_event_has_no_secret():
-    event = Event(ALERT, ("made-up-0: 403 for https://me:made-up-1@data.invalid/rows?token=made-up-2",))
+    event = HookEvent(ALERT, ("made-up-0: 403 for https://me:made-up-1@data.invalid/rows?token=made-up-2",))
     variables, stdin = message(event, "next-token", ["made-up-0"])
     wanted = "next-token: [removed]: 403 for https://[removed]@data.invalid/rows?token=[removed]"
     assert variables["RENDEZVOUSD_EVENT_TEXT"] == json.loads(stdin)["text"] == wanted
 
 
 def test_the_output_of_a_script_stays_text():
-    variables, stdin = message(Event(ALERT, ('"$(id)" <!channel> in <module>\0\udcff',)), "run")
+    variables, stdin = message(HookEvent(ALERT, ('"$(id)" <!channel> in <module>\0\udcff',)), "run")
     assert variables["RENDEZVOUSD_EVENT_TEXT"] == r'run: "$(id)" <!channel> in <module>\x00\udcff'
     assert json.loads(stdin)["text"] == variables["RENDEZVOUSD_EVENT_TEXT"].replace("<!", "<\u200b!")
 

@@ -13,7 +13,7 @@ from rdzv.net import worker_paths
 from rdzv.net.exchange import Responder, ask, exchange
 from rdzv.node.agent.diagnosis import paths
 from rdzv.node.launcher.survey import check
-from rendezvousd.common.paths import DAEMON, GLOO, NCCL, Path, Paths, Result, Trouble
+from rendezvousd.common.paths import DAEMON, GLOO, NCCL, Path, Paths, PathTrouble, Result
 from tests.support.simloop import simulate
 
 HOST = [("lo", "127.0.0.1"), ("docker0", "172.17.0.1"), ("eth10", "10.1.0.1"), ("eth1", "10.0.0.1"), ("ib0", "fd00::1")]
@@ -51,13 +51,13 @@ def test_an_exchange_needs_the_key_and_a_silent_launcher_proves_nothing():
         checked = asyncio.Queue()
         responder = Responder("key", lambda *it: checked.put_nowait(it), lambda words: words[::-1])
         path = Path(library=GLOO, address="127.0.0.1", port=responder.port("127.0.0.1"))
-        assert await exchange(path, "wrong", "mine", [GLOO], 60) == Result(Trouble.STRANGER)
+        assert await exchange(path, "wrong", "mine", [GLOO], 60) == Result(PathTrouble.STRANGER)
         assert await exchange(path, "key", "mine", [GLOO], 60) == Result()
         assert await checked.get() == ("mine", [GLOO], "127.0.0.1")
         assert [await ask(path, key, ["a", "b"]) for key in ("key", "wrong")] == [["b", "a"], []]
         await responder.close()
         assert await ask(path, "key", ["a"]) == []
-        assert await exchange(path, "key", "mine", [], 60) == Result(Trouble.REFUSED, "Connection refused")
+        assert await exchange(path, "key", "mine", [], 60) == Result(PathTrouble.REFUSED, "Connection refused")
         assert (await exchange(replace(path, address="a" * 99), "key", "mine", [], 60)).error == "not an address"
         with socket.create_server(("127.0.0.1", 0)) as busy:
             assert (await exchange(replace(path, port=busy.getsockname()[1]), "key", "mine", [], 0.5)).works
@@ -87,7 +87,7 @@ def checked(own, peer, broken, result):
 def test_detour_gives_workers_the_interface_that_works():
     own, peer = node("a", 1), node("b", 2)
     assert checked(own, peer, "none", Result()) == ("", peer)
-    text, after = checked(own, peer, "10.1.", Result(Trouble.NO_ANSWER))
+    text, after = checked(own, peer, "10.1.", Result(PathTrouble.NO_ANSWER))
     assert (text, paths.is_replaceable(peer), paths.is_replaceable(after)) == ("", True, False)
     assert dict(map(paths.variable, after.paths[:2])) == {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "=eth0"}
 
@@ -95,7 +95,7 @@ def test_detour_gives_workers_the_interface_that_works():
 def test_an_interface_of_the_user_is_kept_and_one_that_works_is_named():
     peer = node("b", 2, is_chosen=True)
     without_gpus = replace(node("a", 1), paths=node("a", 1).paths[:1])
-    assert checked(without_gpus, peer, "10.1.", Result(Trouble.REFUSED, "No route to host")) == (
+    assert checked(without_gpus, peer, "10.1.", Result(PathTrouble.REFUSED, "No route to host")) == (
         "node a cannot connect to node b at 10.1.0.2 (eth1), where gloo will listen: No route to host; "
         "10.0.0.2 (eth0) works, so set GLOO_SOCKET_IFNAME=eth0 there",
         peer,
@@ -107,10 +107,10 @@ def test_an_interface_of_the_user_is_kept_and_one_that_works_is_named():
 @pytest.mark.parametrize(
     ("own", "other", "trouble", "words"),
     [
-        ("10.0.0.1", "10.0.0.2", Trouble.NO_ANSWER, "let the firewall admit"),
-        ("10.0.0.1", "10.0.0.2", Trouble.LARGE, "loses large packets"),
-        ("172.17.0.2", "172.17.0.2", Trouble.STRANGER, "--network=host"),
-        ("fd00::1", "10.0.0.2", Trouble.NONE, "cannot mix IPv6 and IPv4"),
+        ("10.0.0.1", "10.0.0.2", PathTrouble.NO_ANSWER, "let the firewall admit"),
+        ("10.0.0.1", "10.0.0.2", PathTrouble.LARGE, "loses large packets"),
+        ("172.17.0.2", "172.17.0.2", PathTrouble.STRANGER, "--network=host"),
+        ("fd00::1", "10.0.0.2", PathTrouble.NONE, "cannot mix IPv6 and IPv4"),
     ],
 )
 def test_each_obstacle_has_its_cure(own, other, trouble, words):

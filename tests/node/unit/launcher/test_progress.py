@@ -19,7 +19,7 @@ from rdzv.page import mine
 from rdzv.page.layout import PATH, VERSION, Word
 from rendezvousd.common.model import Progress
 from rendezvousd.core.diagnosis import stragglers as core
-from rendezvousd.rpc.convert import read_end, read_progress
+from rendezvousd.rpc.convert_progress import read_end, read_progress
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb
 

@@ -19,7 +19,7 @@ from rendezvousd.common.model import Progress
 from rendezvousd.common.risk import Loss
 from rendezvousd.engine.timeline import RoundRecord, Timeline
 from rendezvousd.http import metrics, rounds, shown
-from rendezvousd.rpc.convert import read_progress
+from rendezvousd.rpc.convert_progress import read_progress
 from rendezvousd.rpc.startups import note_startup
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb

@@ -24,8 +24,7 @@ from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
 from rendezvousd.core.rescue import trainings
-from rendezvousd.rpc import convert as of_daemon
-from rendezvousd.rpc import replies
+from rendezvousd.rpc import convert_work, replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon.unit.core.stories import Unchecked, take_over
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim
@@ -51,7 +50,7 @@ def test_trainings_outlive_their_nodes_and_their_daemon_and_reach_all_nodes():
         sent = model.Work(
             returned=model.Returned(trainings=(training,)), rescuing=model.Rescuing(lineage="x", continues=True)
         )
-        node.work = of_daemon._work(of_node._work_pb(sent))
+        node.work = convert_work.read_work(of_node._work_pb(sent))
         assert node.work == work_with(trainings=(training,), lineage="x", continues=True)
         sim.report(node)
         sim.kill(node)

@@ -18,7 +18,7 @@ from rdzv.rescue.storage.places.folder import Folder
 from rdzv.rescue.worker import job, messages
 from rdzv.rescue.worker.files import places
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.verdicts import Resume, Verdict
+from rendezvousd.common.verdicts import Resume, RoundVerdict
 from tests.node.unit.agent.agent_node import AgentSim
 
 RAISED = Failure(rank=0, local_rank=0, exit_code=1, signal=0, text="", ended_at=0)
@@ -42,7 +42,7 @@ def options(*words, **environ):
 def launcher(folder, *words, **verdict):
     rescues = ActiveRescues(options(*words), "n", lambda _: None, lambda _: None)
     agent = AgentSim(earlier_trainings=(str(folder.stem),)).running().agent
-    rescues.verdict = Verdict(**verdict)
+    rescues.verdict = RoundVerdict(**verdict)
     rescues.follow(agent.with_remembered(verdict=rescues.verdict))
     return rescues
 

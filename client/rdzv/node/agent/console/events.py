@@ -11,17 +11,17 @@ from rdzv.node.agent.model import Cause, Ended
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rendezvousd.common import notices
-from rendezvousd.common.notices import END, Event
+from rendezvousd.common.notices import END, HookEvent
 
 
 class Seen(Struct, frozen=True):
     """The events that a launcher knows."""
 
-    known: notices.Seen = notices.Seen()
+    known: notices.SeenEvents = notices.SeenEvents()
     outage_round: int | None = None  # the last try of an outage
 
 
-def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[Event]]:
+def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[HookEvent]]:
     """Return the events that are new in this state of the agent."""
     known, events = notices.find(seen.known, agent.hosts, agent.diagnosis.alerts_printed, now)
     outage_round = seen.outage_round
@@ -38,7 +38,7 @@ def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[Event]]:
     return Seen(known, outage_round), events
 
 
-def of_exit(agent: Agent, end: Exit) -> Event | None:
+def of_exit(agent: Agent, end: Exit) -> HookEvent | None:
     """Return the last event of this launcher. None: another one reports the end, or the job goes on.
 
     A launcher that has never reached a daemon knows of no other one.
@@ -47,7 +47,7 @@ def of_exit(agent: Agent, end: Exit) -> Event | None:
     has_no_daemon = agent.away is not None or agent.unstored is not None
     has_ended = isinstance(agent.final_status, Ended)
     if is_notifier and (has_ended or has_no_daemon or not agent.hosts.has_others):
-        return Event(END, (notices.with_exception(end.text, output_of(agent, end.cause)),), exit_code=end.code)
+        return HookEvent(END, (notices.with_exception(end.text, output_of(agent, end.cause)),), exit_code=end.code)
     return None
 
 

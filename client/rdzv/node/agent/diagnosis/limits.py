@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.diagnosis.stages import TABLE, Limit, WorkerStage
 from rdzv.page.layout import LOOP_CALLS, WAITS, Stage
-from rendezvousd.common.pauses import Pause
+from rendezvousd.common.pauses import WorkerPause
 
 TICK_S = 0.5  # between two polls
 # The longest time between two polls that counts. If more has passed, the launcher itself did not run, and probably the
@@ -84,7 +84,7 @@ class Idle(Struct, frozen=True, kw_only=True):
     idle_s: float
     limit_s: float
     is_awaited: bool = False  # others may wait for it until its own limit
-    pause: Pause | None = None  # None: the limit does not depend on whether anything moves
+    pause: WorkerPause | None = None  # None: the limit does not depend on whether anything moves
 
     @property
     def is_overdue(self) -> bool:

@@ -17,8 +17,8 @@ from rendezvousd.common.paths import (
     VARIABLES,
     Path,
     Paths,
+    PathTrouble,
     Result,
-    Trouble,
     may_be_docker,
 )
 
@@ -97,10 +97,10 @@ def failure(own: Paths, peer: Paths, path: Path, libraries: Iterable[str], resul
     names = " and ".join(VARIABLES[it] for it in open_)
     where = f"node {peer.node_name} at {_at(path)}, where {' and '.join(open_)} will listen"
     cure = "" if works is None else f"{_at(works)} works, so set {names}={works.interface} there"
-    if result.trouble is Trouble.LARGE:
+    if result.trouble is PathTrouble.LARGE:
         cure = cure or "give all hosts the MTU of the smallest link between them, as in `ip link set NAME mtu 1500`"
         return f"the network loses large packets between node {own.node_name} and {where}; {cure}"
-    why = result.error or ("no answer" if result.trouble is Trouble.NO_ANSWER else "another program answers")
+    why = result.error or ("no answer" if result.trouble is PathTrouble.NO_ANSWER else "another program answers")
     return f"node {own.node_name} cannot connect to {where}: {why}; {cure or _cure(own, path, names)}"
 
 

@@ -18,7 +18,7 @@ from rdzv.node.agent.diagnosis import limits
 from rdzv.node.agent.diagnosis.limits import Idle, ProgressWatch, Reading
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.page.layout import CHECKPOINT, NO_STEP
-from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
+from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause, WorkerPause
 
 LONG_MIN_S = 1800.0
 # Also before a true hang, the step goes on for a while, and the loaders fill their queues. So the looks begin later.
@@ -181,8 +181,8 @@ class PauseWatch:
         self._alert_s = math.inf
         return messages.long_pause(rank, self.idle_s, self.work, self.long_s if self.limit_s() else 0.0)
 
-    def evidence(self) -> Pause:
-        return Pause(
+    def evidence(self) -> WorkerPause:
+        return WorkerPause(
             step=None if self.reading.step <= NO_STEP else self.reading.step,
             place=self._seen.place,
             is_long=self._has_long_limit,
@@ -239,7 +239,7 @@ class HangWatch(ProgressWatch):
         """In place of `update`, while the launcher holds its workers up. All limits begin anew afterwards."""
         self.begin_round()
         self._after_phase = dict.fromkeys(ranks, 0.0)  # the others will need the time of a step to follow
-        return dict.fromkeys(ranks, Idle(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=Pause(works=True)))
+        return dict.fromkeys(ranks, Idle(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=WorkerPause(works=True)))
 
     def _extend_counted(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
         """Change the limits in `found`, and return the pauses."""
@@ -256,7 +256,7 @@ class HangWatch(ProgressWatch):
             watch.idle_s = idle.idle_s
             watch.usual_s = idle.limit_s
             watches[rank] = watch
-            found[rank] = replace(idle, pause=Pause(works=watch.works))
+            found[rank] = replace(idle, pause=WorkerPause(works=watch.works))
             if watch.works:
                 self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
                 found[rank] = replace(found[rank], limit_s=0.0, is_awaited=True)

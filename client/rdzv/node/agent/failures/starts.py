@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from rdzv.node.agent.model import Failure, WorkerGroup
 from rendezvousd.common.model import SPAWN
 from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import Verdict, error_of, has_trained
+from rendezvousd.common.verdicts import RoundVerdict, error_of, has_trained
 
 # For a script that reports no steps:
 START_S = 60.0  # a later failure is not at the start
@@ -30,7 +30,7 @@ class Starts(Struct, frozen=True, kw_only=True):
     traceback: int = 0  # a digest of the exception that has ended the last round that has trained; 0: none has
     survivors: frozenset[int] = frozenset()  # local ranks that have entered the present round without a start
 
-    def after(self, group: WorkerGroup, verdict: Verdict) -> Starts:
+    def after(self, group: WorkerGroup, verdict: RoundVerdict) -> Starts:
         """Return the record with a round that is over."""
         if group.started_at is None or group.stop_at is None:
             return self

@@ -7,12 +7,12 @@ from msgspec.structs import replace
 from rdzv.node.agent.model import Assignment, Cause, Failure, WorkerGroup
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import HANG, Resume, Verdict, error_of
+from rendezvousd.common.verdicts import HANG, Resume, RoundVerdict, error_of
 
 
-def before(agent: Agent, seat: Assignment) -> Verdict:
+def before(agent: Agent, seat: Assignment) -> RoundVerdict:
     """Return the verdict about the round before this one. Its `round` is 0 if there is none."""
-    return agent.remembered.verdict if agent.remembered.verdict.round == seat.round - 1 else Verdict()
+    return agent.remembered.verdict if agent.remembered.verdict.round == seat.round - 1 else RoundVerdict()
 
 
 def count_last_round(agent: Agent, seat: Assignment, cause: Cause | None) -> Agent:

@@ -15,12 +15,12 @@ from rdzv.node.agent.rescue.state import RoundRescue
 from rdzv.node.agent.state import Agent, Step
 from rendezvousd.common.model import NO_PROGRESS, NO_RETRY
 from rendezvousd.common.text_tags import STEPPING_ASIDE
-from rendezvousd.common.verdicts import Resume, Verdict
+from rendezvousd.common.verdicts import Resume, RoundVerdict
 
 _BY_HANDLER = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 
 
-def follow_verdict(agent: Agent, verdict: Verdict) -> Step:
+def follow_verdict(agent: Agent, verdict: RoundVerdict) -> Step:
     """Run what the daemon's `verdict` about the last round demands before the next workers start: set the rescue aside,
     or take it back. A probe or a retry only gets its line."""
     if verdict.resume is Resume.SET_ASIDE:

@@ -9,7 +9,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.node.launcher.shell_command import ShellCommand
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
-from rendezvousd.common.notices import END, LIMIT_S, Event, Queue, message
+from rendezvousd.common.notices import END, LIMIT_S, HookEvent, Queue, message
 from rendezvousd.common.redaction import secret_values
 
 
@@ -28,7 +28,7 @@ class EventCommand:
         self._ends_at: float | None = None  # after that, only the end of the job is still sent
         self._now = asyncio.get_running_loop().time
 
-    def put(self, event: Event) -> None:
+    def put(self, event: HookEvent) -> None:
         self._queue = self._queue.put(event)
         self._changed.set()
 
@@ -48,7 +48,7 @@ class EventCommand:
             with suppress(TimeoutError):
                 await aio.wait_for(self._changed.wait(), None if due_at is None else due_at - self._now())
 
-    async def _send(self, event: Event) -> None:
+    async def _send(self, event: HookEvent) -> None:
         if event.kind != END and self._ends_at is not None and self._now() >= self._ends_at:
             self._warn(f"--on-event is too slow, so the event {event.kind} is dropped")
         elif failure := await self.shell.run(*message(event, self.run_id, self._secrets)):

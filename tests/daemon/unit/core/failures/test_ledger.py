@@ -9,11 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.core.failures import bad_hosts
-from rendezvousd.core.failures.ledger import HOST_FAULTS_MAX, Fault, Kind, Ledger
+from rendezvousd.core.failures.ledger import HOST_FAULTS_MAX, Fault, FaultKind, FaultLedger
 from rendezvousd.core.failures.standing import TABLE, chance
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership.host import Host
+from rendezvousd.core.membership.host import HostKey
 from rendezvousd.core.membership.node import Node, NodeSpec
 from rendezvousd.core.persistence import memo
 from rendezvousd.core.persistence.record_reader import load
@@ -42,36 +42,36 @@ def standings(job):
 
 def with_each_kind():
     job = JOB
-    for kind in [*Kind, *Kind]:
-        job = bad_hosts.add(job, Host("node", kind.name), kind, "text", 0.0)
+    for kind in [*FaultKind, *FaultKind]:
+        job = bad_hosts.add(job, HostKey("node", kind.name), kind, "text", 0.0)
     return job
 
 
 @pytest.mark.smoke
 def test_the_table_has_a_row_for_each_kind():
-    assert TABLE.keys() == set(Kind)
+    assert TABLE.keys() == set(FaultKind)
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("count", "others", "expected"), [(2, 0, 1 / 8), (3, 0, 1 / 64), (2, 2, 1 - (7 / 8) ** 3)])
 def test_chance_counts_the_faults_of_other_hosts(count, others, expected):
-    last = Fault(host=Host("a"), kind=Kind.CRASH, round=1)
+    last = Fault(host=HostKey("a"), kind=FaultKind.CRASH, round=1)
     assert chance([replace(last, others=others)] * (count - 1) + [last], 1 / 8) == pytest.approx(expected)
 
 
 @pytest.mark.smoke
 def test_many_faults_displace_no_verdict_and_fit_into_the_memo():
-    job = bad_hosts.add(JOB, Host("slow"), Kind.SLOW, "probe", 0.0)
+    job = bad_hosts.add(JOB, HostKey("slow"), FaultKind.SLOW, "probe", 0.0)
     for number in range(200):
-        job = bad_hosts.add(job, Host("n" * 253, f"{number // 2:0253}"), Kind.ERROR, "€" * 9000, 0.0)
+        job = bad_hosts.add(job, HostKey("n" * 253, f"{number // 2:0253}"), FaultKind.ERROR, "€" * 9000, 0.0)
     assert standings(adopted(memo.to_memo(Streak(), job.failures.hosts)))["slow"] == ("slow", True, False)
 
 
 @pytest.mark.smoke
 def test_a_memo_with_extreme_numbers_is_bounded_too():
-    fault = Fault(host=Host("a"), kind=Kind.CRASH, round=1, share=0.5, follows_progress=True)
+    fault = Fault(host=HostKey("a"), kind=FaultKind.CRASH, round=1, share=0.5, follows_progress=True)
     faults = tuple(replace(fault, others=(300 - number) << 50) for number in range(300))
-    assert len(adopted(memo.to_memo(Streak(), Ledger(faults=faults))).failures.hosts.faults) == HOST_FAULTS_MAX
+    assert len(adopted(memo.to_memo(Streak(), FaultLedger(faults=faults))).failures.hosts.faults) == HOST_FAULTS_MAX
 
 
 @pytest.mark.smoke

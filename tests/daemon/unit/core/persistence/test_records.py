@@ -28,7 +28,7 @@ from rendezvousd.common.services import Need
 from rendezvousd.core.diagnosis.ring import Ring
 from rendezvousd.core.diagnosis.state import JobDiagnosis
 from rendezvousd.core.events import NodeLost, NodeReported
-from rendezvousd.core.failures.ledger import Ledger
+from rendezvousd.core.failures.ledger import FaultLedger
 from rendezvousd.core.failures.state import JobFailures
 from rendezvousd.core.identity.founding import found
 from rendezvousd.core.identity.state import JobIdentity
@@ -95,7 +95,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "JobDiagnosis": st.just(JobDiagnosis()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
-    "Entry": st.just(NO_ENTRY),
+    "CensusEntry": st.just(NO_ENTRY),
     "Census": st.just(Census()),
     "frozenset[Version]": st.just(frozenset()),
     "frozenset[tuple[str, str, str]]": st.just(frozenset()),
@@ -267,7 +267,9 @@ def as_stored(job: Job) -> Job:
             job.scaling,
             backoff=replace(job.scaling.backoff, admitted_at=None if job.scaling.backoff.admitted_at is None else NOW),
         ),
-        failures=replace(job.failures, hosts=Ledger(at=NOW), apart_at=None if job.failures.apart_at is None else NOW),
+        failures=replace(
+            job.failures, hosts=FaultLedger(at=NOW), apart_at=None if job.failures.apart_at is None else NOW
+        ),
         identity=replace(job.identity, command=None),
         status=replace(job.status, age_s=0.0),
     )

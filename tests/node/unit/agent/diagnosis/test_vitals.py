@@ -22,7 +22,7 @@ from rdzv.node.connection.convert import _work_pb
 from rdzv.page.own_time import activity_of, split
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.vitals import SILENCE_OVER, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
-from rendezvousd.rpc.convert import _work
+from rendezvousd.rpc.convert_work import read_work
 from tests.node.unit.agent.agent_node import AgentSim, only
 
 pytestmark = pytest.mark.smoke
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.smoke
 def test_an_alert_is_printed_once_and_reported_until_the_daemon_has_it(text):
     sim = AgentSim(watches_work=True).running()
     assert only(sim.receive(Alerted("loader", text)), LogLine).text.isprintable()
-    returned = _work(_work_pb(report(sim.agent).work)).for_diagnosis.alerts
+    returned = read_work(_work_pb(report(sim.agent).work)).for_diagnosis.alerts
     orders = sim.seat(1, work=JobWork(alerts=(*returned, Alert("loader", "of another node", 1))))
     assert only(orders, LogLine).text == "of another node"
     assert report(sim.agent).work.alerts == ()
@@ -79,7 +79,7 @@ def test_vitals_arrive_complete():
         refused=(RefusedUpdate(rank=1, step=2, is_origin=True, batch="b"),),
         sums=(ReplicaSum(rank=1, step=2, group=3, value=2**32 - 1, heals=True),),
     )
-    assert _work(_work_pb(Work(vitals=sent))).for_diagnosis.vitals == sent
+    assert read_work(_work_pb(Work(vitals=sent))).for_diagnosis.vitals == sent
 
 
 def silences(reading, sees_steps=True, after_s=180):
