@@ -78,6 +78,6 @@ class Collector:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.node.launcher import launcher
+    from rdzv.node.launcher import parts
 
-    return [(launcher, "WorkerWatcher", Watcher), (launcher, "EvidenceCollector", Collector), (saves, "Saves", Saves)]
+    return [(parts, "WorkerWatcher", Watcher), (parts, "EvidenceCollector", Collector), (saves, "Saves", Saves)]

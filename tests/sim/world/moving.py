@@ -15,7 +15,7 @@ from rdzv.net.resolver import Resolver
 from rdzv.node.connection import leader_watch
 from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.hosting import moving
-from rdzv.node.launcher import launcher
+from rdzv.node.launcher import hosted, launcher
 from rendezvousd.backends import baton, folder_state
 from rendezvousd.common.hints import Hint, etcd_prefix, parse_hint
 from rendezvousd.etcd_pb import etcd_pb2
@@ -220,7 +220,7 @@ def carry_out(its_plan, arbiter):
     patches = [
         (clusters, "Cluster", lambda it: MovingCluster(it, arbiter)),
         (nodes, "Launcher", _launcher),
-        (launcher, "watch_leader", _watch),
+        (hosted, "watch_leader", _watch),
         (moving, "OwnDaemon", _OwnDaemon),
         (leader_watch, "run_blocking", nodes.run_blocking),
         (leadership, "FolderArbiter", SimpleNamespace(open=_open_folder)),

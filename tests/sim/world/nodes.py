@@ -316,16 +316,18 @@ def patches() -> list[tuple[Any, str, Any]]:
     from rdzv.net import channels, probe
     from rdzv.net import run_blocking as blocking
     from rdzv.node.connection import driver, session, split_brain
-    from rdzv.node.launcher import launcher, own_address, service_watch, survey
+    from rdzv.node.launcher import launcher, own_address, parts, service_watch, survey, worker_ends
     from rdzv.node.launcher.watch import core_dumps, sampler
 
     return [
         (blocking, "threading", SimpleNamespace(Thread=_inline_thread)),
+        (parts, "StoreServer", SimStoreServer),
+        (worker_ends, "StoreServer", SimStoreServer),
         (launcher, "StoreServer", SimStoreServer),
-        (launcher, "FreePorts", SimFreePorts),
+        (parts, "FreePorts", SimFreePorts),
         (service_watch, "ShellCommand", SimReadyCommand),
-        (launcher, "remove_stale", lambda _=None: 0),
-        (launcher, "run_blocking", run_blocking),
+        (parts, "remove_stale", lambda _=None: 0),
+        (parts, "run_blocking", run_blocking),
         (survey, "run_blocking", run_blocking),
         (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"}, code=dict)),
         (sampler, "run_blocking", run_blocking),

@@ -28,18 +28,18 @@ class JoinedNode(Launcher):
         self._has_begun = asyncio.Event()
 
     async def _has_workers(self) -> None:
-        assert self._workers is not None
-        self._supervisor.adopt(0, self._pid)
-        self._workers.survivors.adopt(self._sock, self._environ)
+        assert self._parts.workers is not None
+        self._parts.supervisor.adopt(0, self._pid)
+        self._parts.workers.survivors.adopt(self._sock, self._environ)
         await self._has_begun.wait()
 
     def _survivor_fact(self, fact: facts.Fact) -> None:
         super()._survivor_fact(fact)
         self._has_begun.set()
         if isinstance(fact, facts.LoopChanged) and fact.phase is LoopPhase.DONE:
-            self._supervisor.adopted_succeeded(0)
+            self._parts.supervisor.adopted_succeeded(0)
 
     async def _end_survivors(self) -> None:
-        assert self._workers is not None
-        self._workers.survivors.dismiss(self._exit.result().text)
-        self._workers.survivors.close()
+        assert self._parts.workers is not None
+        self._parts.workers.survivors.dismiss(self._exit.result().text)
+        self._parts.workers.survivors.close()

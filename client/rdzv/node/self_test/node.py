@@ -143,7 +143,7 @@ class SelfTestNode(Launcher):
             "address": self._session.address,
             "faults": [it.text for it in gate.failed],
             "warnings": [it for it in gate.warnings if it not in {finding.text for finding in gate.failed}],
-            "checks": self._health.describe(),
+            "checks": self._parts.health.describe(),
             "interfaces": _interfaces(self._session.address),
             "rdma_ports": infiniband.active_ports(),
             "why_no_recovery": _why_no_recovery(self._environ),
@@ -152,7 +152,7 @@ class SelfTestNode(Launcher):
         Path(self._files["node"]).write_text(json.dumps(about))
 
     def _versions(self) -> str:
-        driver = f", driver {self._health.driver}" if self._health.driver else ""
+        driver = f", driver {self._parts.health.driver}" if self._parts.health.driver else ""
         return f"rendezvousd {rdzv.__version__}, Linux {platform.release()}{driver}"
 
 

@@ -164,7 +164,7 @@ class RehearsalNode(Launcher):
 
     def _give_up(self, found: verdict.Verdict) -> None:
         self._verdict = self._verdict or found
-        self._drain("the rehearsal is over")
+        self._parts.drain("the rehearsal is over")
 
     async def _conduct(self, seat: Assignment) -> None:
         """Give this node's workers their plans, until they are killed or the rehearsal is over."""
@@ -226,7 +226,7 @@ class RehearsalNode(Launcher):
             return Plan(task="exit")
         if self._seat is seat:
             self._inform("rehearsal: the steps after the rescue are recorded; killing the workers")
-            self._supervisor.signal(signal.SIGKILL)
+            self._parts.supervisor.signal(signal.SIGKILL)
         return None
 
     def _kill_one(self, seat: Assignment, takes: dict[int, Take]) -> Plan | None:
@@ -262,7 +262,10 @@ class RehearsalNode(Launcher):
         keys = [f"rdzv/rehearsal/{seat.round}/{name}/{it}" for it in range(seat.group_size)]
 
         def exchange() -> list[T]:
-            call, value = caller(self._options.arbiter or self._endpoints, run_id).call, msgspec.json.encode(mine)
+            call, value = (
+                caller(self._options.arbiter or self._parts.hosted.endpoints, run_id).call,
+                msgspec.json.encode(mine),
+            )
             call("Set", pb.SetRequest(scope=scope, key=keys[seat.group_rank], value=value), pb.SetReply, OTHERS_S)
             replies = [call("Get", pb.GetRequest(scope=scope, key=key), pb.GetReply, OTHERS_S) for key in keys]
             return [msgspec.convert(it, kind) for reply in replies for it in json.loads(reply.value)]
@@ -270,9 +273,9 @@ class RehearsalNode(Launcher):
         return mine if seat.group_size == 1 else await run_blocking(exchange, within_s=None)
 
     async def _end_rescues(self) -> list[str]:
-        if self._workers is not None and self._seat is not None:
-            assert isinstance(self._workers.rescues, ActiveRescues)
-            self._discarded = await self._workers.rescues.discard()
+        if self._parts.workers is not None and self._seat is not None:
+            assert isinstance(self._parts.workers.rescues, ActiveRescues)
+            self._discarded = await self._parts.workers.rescues.discard()
             with suppress(OSError):
                 os.rmdir(self._options.rescue_dir)
         return []
