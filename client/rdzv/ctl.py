@@ -12,7 +12,7 @@ from typing import Any
 from rdzv.net.channels import RESOLVER
 from rdzv.net.credentials import certificate_warnings
 from rdzv.operator.command_line import parse
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 
 
 def main() -> int:
@@ -32,7 +32,7 @@ def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
         options = parse(argv, environ)
         sys.stderr.writelines(f"rdzvctl: warning: {text}\n" for text in certificate_warnings({}, environ))
         return _run(options)
-    except Failure as failure:
+    except CtlError as failure:
         sys.stderr.write(f"rdzvctl: {failure.text}\n")
         return failure.code
 

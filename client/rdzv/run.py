@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from rdzv.node.launcher.launcher import Launcher
     from rdzv.node.output.console import Console
     from rdzv.node.output.terminal import Terminal
-    from rdzv.node.ssh.plan import Plan
-    from rdzv.node.wrap.settings import Settings
-    from rdzv.node.wrap.translation import Request
+    from rdzv.node.ssh.plan import SshPlan
+    from rdzv.node.wrap.settings import WrapSettings
+    from rdzv.node.wrap.translation import ForeignLaunch
 
 OUTCOME_FILE_S = 10.0  # to write it; the file system may hang
 # Windows lacks two of them, and must get as far as the line about Linux.
@@ -112,10 +112,10 @@ def _for_debugger(options: Options) -> Options:
     """Return the options for workers that a debugger attaches to, and that may stand at a breakpoint for hours."""
     from dataclasses import replace
 
-    from rdzv.node.agent.diagnosis.limits import Limits
+    from rdzv.node.agent.diagnosis.limits import HangLimits
 
     warnings = (*options.warnings, UNDER_DEBUGGER)
-    return replace(options, start_method="exec", hang_limits=Limits(), warn_after_s=0.0, warnings=warnings)
+    return replace(options, start_method="exec", hang_limits=HangLimits(), warn_after_s=0.0, warnings=warnings)
 
 
 def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int:
@@ -165,16 +165,16 @@ def run_wrapped() -> NoReturn:
     """Run a launcher in place of another one, in a command under --wrap. rdzv.bare.wrapped.launch calls this."""
     _exit_on_signals()
     _fill_stdio()
-    from rdzv.node.wrap.escort import Refused, escort
+    from rdzv.node.wrap.escort import LaunchRefused, escort
 
     try:
         sys.exit(escort(sys.argv[1:], _run_in_place))
-    except Refused as error:
+    except LaunchRefused as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         sys.exit(error.code)
 
 
-def _run_in_place(request: Request, settings: Settings) -> int:
+def _run_in_place(request: ForeignLaunch, settings: WrapSettings) -> int:
     from rdzv.bare.wrapped.variables import ASKED_NODES
     from rdzv.node.cli.arguments import UsageError
     from rdzv.node.wrap.link import this_host
@@ -233,11 +233,11 @@ def _terminal() -> Terminal:
 def _console(options: Options, terminal: Callable[[], Terminal] | None) -> Console:
     from rdzv.node.output import marks
     from rdzv.node.output.console import Console
-    from rdzv.node.output.writer import Writer
+    from rdzv.node.output.writer import StreamWriter
 
     name = "rdzvrun" if options.standalone else options.node_name
     is_marked = bool(os.environ.pop(marks.VARIABLE, ""))
-    return Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal, is_marked=is_marked)
+    return Console(name, StreamWriter(2, name), log_time=options.log_time, terminal=terminal, is_marked=is_marked)
 
 
 async def run_node(
@@ -254,7 +254,7 @@ async def run_node(
     from rdzv.node.cli.node_options import with_node_name
     from rdzv.node.connection.driver import CallbackFailed
     from rdzv.node.hosting.host_plan import find_meeting
-    from rdzv.node.hosting.host_rule import CannotHost
+    from rdzv.node.hosting.host_rule import HostingError
     from rdzv.node.hosting.own_daemon import NotServing
     from rdzv.node.output.debug_lines import DebugLines
     from rdzv.node.processes.spawner_process import SpawnError
@@ -286,7 +286,7 @@ async def run_node(
     except (NotServing, SpawnError, CallbackFailed) as error:
         console.log(LogLine(Topic.WARN, str(error)), began_at)
         code = RUN_AGAIN
-    except CannotHost as error:
+    except HostingError as error:
         console.log(LogLine(Topic.WARN, str(error)), began_at)
         code = USAGE
     finally:
@@ -297,7 +297,7 @@ async def run_node(
     os._exit(in_style(code, options.exit_codes))
 
 
-async def _run_hosts(plan: Plan) -> NoReturn:
+async def _run_hosts(plan: SshPlan) -> NoReturn:
     """Run a whole job through ssh, and exit."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     from rdzv.node.hosting.own_daemon import NotServing

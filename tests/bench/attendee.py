@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from rdzv.net.endpoints import parse_endpoint
 from rdzv.node.agent import facts, model, orders
 from rdzv.node.agent import step as agents
-from rdzv.node.connection.convert import Identity
+from rdzv.node.connection.convert import LauncherIdentity
 from rdzv.node.connection.session import Session
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
@@ -30,7 +30,7 @@ class Attendee:
         spec = pb.Spec(min_nodes=nodes, max_nodes=nodes, max_restarts=9, slots=1, stop_grace_ms=1000)
         self._session = Session(
             [parse_endpoint(each) for each in endpoints],
-            Identity(run_id="bench", node_uid=uid, node_name=f"n{index}", spec=spec),
+            LauncherIdentity(run_id="bench", node_uid=uid, node_name=f"n{index}", spec=spec),
             agents.report(self._agent),
             began_at=time.monotonic(),
             on_desired_state=self._on_desired_state,

@@ -17,7 +17,7 @@ import msgspec
 
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent import step as agents
-from rdzv.node.connection.convert import Identity, desired_state
+from rdzv.node.connection.convert import LauncherIdentity, desired_state
 from rdzv.node.connection.session import Session
 from rendezvousd.common.model import Tally
 from rendezvousd.common.paths import Path, Paths
@@ -67,7 +67,7 @@ class ScriptedNode:
         self.agent, _ = agents.begin(config, time.monotonic())
         self._session = Session(
             [],
-            Identity(run_id="swarm", node_uid="n", node_name="n", spec=pb.Spec(slots=WORKERS)),
+            LauncherIdentity(run_id="swarm", node_uid="n", node_name="n", spec=pb.Spec(slots=WORKERS)),
             agents.report(self.agent),
             began_at=time.monotonic(),
             on_desired_state=lambda desired: self.apply(facts.DesiredStateReceived(desired_state=desired)),

@@ -30,7 +30,7 @@ import sys
 import tarfile
 from pathlib import Path
 
-from rdzv.node.cli.command import Entry
+from rdzv.node.cli.command import EntryPoint
 
 HERE = Path(__file__).parent
 RELEASES = [f"0.{number}" for number in range(1, 13)]
@@ -90,7 +90,7 @@ def variables_of(kind, mode):
 
 def lineage_of(kind, directory):
     """Return the lineage of a requeued training, which depends on its folder."""
-    return Entry("script", "train.py", ()).lineage(JOB, str(directory / kind / "run"))
+    return EntryPoint("script", "train.py", ()).lineage(JOB, str(directory / kind / "run"))
 
 
 def arithmetic():

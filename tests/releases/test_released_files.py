@@ -176,8 +176,8 @@ def test_a_chain_that_a_release_has_finished_does_not_train_again(jobs, version)
 @pytest.mark.parametrize("version", WITH_CHAINS)
 def test_the_bad_hosts_of_a_release_apply_for_a_day_and_outlive_a_new_one(tmp_path, version):
     path = shutil.copy(HERE / version / "bad-hosts", tmp_path)
-    filed = [hosts_file.Entry(host, chains.FILED_AT, reason) for host, reason in chains.BAD_HOSTS.items()]
-    new = hosts_file.Entry("gpu-9", chains.FILED_AT + 60, "new")
+    filed = [hosts_file.ListedHost(host, chains.FILED_AT, reason) for host, reason in chains.BAD_HOSTS.items()]
+    new = hosts_file.ListedHost("gpu-9", chains.FILED_AT + 60, "new")
     assert hosts_file.read(path, new.unix_s) == (filed, [])
     hosts_file.update(path, {new.host: new.reason}, (), new.unix_s)
     assert hosts_file.read(path, new.unix_s) == ([*filed, new], [])

@@ -25,7 +25,7 @@ import torch.distributed
 from torch.distributed.rendezvous import register_rendezvous_handler
 
 from rdzv.api import worker
-from rdzv.net.arbiters import Place, parse_place
+from rdzv.net.arbiters import Rendezvous, parse_place
 from rdzv.net.store_calls import Declined, NoAnswer, caller
 from rendezvousd.v1 import store_pb2 as pb
 
@@ -56,7 +56,7 @@ class StoreLostError(StoreError):
 class _Address:
     """One namespace of one daemon."""
 
-    place: Place
+    place: Rendezvous
     run_id: str
     job_uid: str
     round_uid: str  # empty: the job's namespace

@@ -48,7 +48,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
 
 from . import crashes, gloo_threads, lending, own_port, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
-from .script import Command
+from .script import ScriptCommand
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 OPTIMIZER = "torch.optim.optimizer"
 
 
-def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | None], command: Command) -> None:
+def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | None], command: ScriptCommand) -> None:
     """Add these hooks to the modules that this process has, and to those that it will import."""
     hooks: list[tuple[str, Hook]] = []
     for place, _, target in (it.partition("=") for it in wanted):
@@ -255,7 +255,7 @@ if __name__ == "__main__":
     proc_title.show([os.fsencode(word) for word in sys.argv[2:]], dict(os.environb))
     crashes.print_stacks()
     atexit.register(gloo_threads.wait_until_idle)
-    COMMAND = Command(sys.argv[2:])
+    COMMAND = ScriptCommand(sys.argv[2:])
     add_hooks(sys.argv[1].split(","), sys.modules.get, COMMAND)
     call_start_hooks(sys.argv[1].split(","))
     COMMAND.set_up(list(sys.path))

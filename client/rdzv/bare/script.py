@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _OURS = os.path.dirname(os.path.abspath(__file__)) + os.sep
 
 
-class Command:
+class ScriptCommand:
     """A command line: PYTHON [-u] SCRIPT ARGUMENT..., or with -m MODULE instead of the script."""
 
     def __init__(self, argv: list[str]) -> None:

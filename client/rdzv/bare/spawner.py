@@ -51,7 +51,7 @@ import time
 from . import prctl, proc_tree
 from .kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
 from .signal_state import IGNORING, Given
-from .starting import Order, start
+from .starting import StartRequest, start
 from .warm.zygotes import Zygotes
 from .wire import Channel, Gone, to_bytes
 
@@ -81,7 +81,7 @@ class Process:
 
     __slots__ = ("exec_fd", "ident", "is_worker", "pid", "received")
 
-    def __init__(self, order: Order, pid: int, exec_fd: int = -1) -> None:
+    def __init__(self, order: StartRequest, pid: int, exec_fd: int = -1) -> None:
         self.ident = order.ident
         self.pid = pid
         self.is_worker = order.is_worker
@@ -99,7 +99,7 @@ class Process:
             send(os.kill, self.pid, number)
 
 
-class Stop:
+class RunningStop:
     """A stop in progress: TERM to the workers, then to their leftovers, and KILL to all at one deadline."""
 
     __slots__ = ("give_up_at", "had_workers", "keep", "kill_at", "killed", "leftovers_at", "name_at", "signalled")
@@ -122,7 +122,7 @@ class Spawner:
         self._given = given
         self._processes: dict[int, Process] = {}  # by pid
         self._groups: dict[int, bool] = {}  # of ended workers → whether they ended by themselves
-        self._stop: Stop | None = None
+        self._stop: RunningStop | None = None
         self._zygotes = Zygotes(self, given)
 
     def run(self) -> NoReturn:
@@ -178,7 +178,7 @@ class Spawner:
     def _handle(self, body: Body, fds: list[int]) -> None:  # noqa: C901  one case for each message
         match body["do"]:
             case "start":
-                self._start(Order(body, fds))
+                self._start(StartRequest(body, fds))
             case "withdraw":
                 self._zygotes.withdraw(lambda order: order.is_worker)
             case "stop":
@@ -199,7 +199,7 @@ class Spawner:
             case "end":
                 self._end(body["id"])
             case "zygote":
-                self._zygotes.start(Order({**body, "id": 0, "kind": "helper"}, fds))
+                self._zygotes.start(StartRequest({**body, "id": 0, "kind": "helper"}, fds))
             case unknown:
                 raise ValueError(f"unknown request from the launcher: {unknown!r}")
 
@@ -210,13 +210,13 @@ class Spawner:
             return  # the workers will report it
         self._zygotes.renew()
 
-    def _start(self, order: Order) -> None:
+    def _start(self, order: StartRequest) -> None:
         if order.body["fork"]:
             self._zygotes.take(order)
         else:
             self.execute(order)
 
-    def execute(self, order: Order) -> None:
+    def execute(self, order: StartRequest) -> None:
         """Start the process by fork and exec."""
         try:
             pid, exec_fd = start(order, self._given if order.is_worker else IGNORING)
@@ -225,7 +225,7 @@ class Spawner:
         else:
             self._processes[pid] = Process(order, pid, exec_fd)
 
-    def fail(self, order: Order, text: str) -> None:
+    def fail(self, order: StartRequest, text: str) -> None:
         order.close()
         self._zygotes.worker_ended(order.ident)
         self._channel.post({"is": "failed", "id": order.ident, "text": text})
@@ -246,7 +246,7 @@ class Spawner:
         """Signal each worker, but not the processes that it started: it may need them to save its state."""
         now = time.monotonic()
         if self._stop is None:
-            self._stop = Stop(now + grace_s, now + LEFTOVER_S if next_round else float("inf"), keep)
+            self._stop = RunningStop(now + grace_s, now + LEFTOVER_S if next_round else float("inf"), keep)
         else:
             self._stop.kill_at = min(self._stop.kill_at, now + grace_s)
             self._stop.keep &= keep
@@ -283,7 +283,7 @@ class Spawner:
             if process.ident == ident:
                 signal_group(process, signal.SIGKILL)
 
-    def forked(self, order: Order, pid: int) -> None:
+    def forked(self, order: StartRequest, pid: int) -> None:
         """Add a process that the zygote has forked."""
         order.close()
         process = self._processes[pid] = Process(order, pid)
@@ -330,7 +330,7 @@ class Spawner:
         if self._stop is not None:
             self._advance_stop(self._stop, now)
 
-    def _advance_stop(self, stop: Stop, now: float) -> None:
+    def _advance_stop(self, stop: RunningStop, now: float) -> None:
         """Continue a stop after its first signal. Send KILL when all workers have ended or the grace is over, until no
         process is left."""
         if not stop.killed:
@@ -355,7 +355,7 @@ class Spawner:
         self._groups.clear()
         self._channel.post({"is": "stopped", "left": len(left)})
 
-    def _leftovers(self, stop: Stop, now: float) -> bool:
+    def _leftovers(self, stop: RunningStop, now: float) -> bool:
         """Handle leftovers after all workers have ended: send TERM, and KILL after their time. Return whether any is
         still allowed to run."""
         left = self._strays()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _WITH_HOOKS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "hooks.py")
 
 
-class Order:
+class StartRequest:
     """A process to start, with its descriptors. They are closed here once the process has them."""
 
     __slots__ = ("body", "fds", "ident", "is_worker", "withdrawn")
@@ -43,7 +43,7 @@ def with_hooks(argv: Sequence[str], hooks: Sequence[str]) -> list[str]:
     return [argv[0], "-u", _WITH_HOOKS, ",".join(hooks), *argv] if hooks else list(argv)
 
 
-def start(order: Order, given: Given) -> tuple[int, int]:
+def start(order: StartRequest, given: Given) -> tuple[int, int]:
     """Fork and exec. Return the pid and a descriptor. It ends after a successful exec; otherwise it has an error text
     first. `given`: signal settings for the process. Raises OSError."""
     words = [os.fsdecode(to_bytes(word)) for word in order.body["argv"]]

@@ -43,15 +43,15 @@ if __name__ == "__main__":  # run by path: see __init__.py
 
 from . import crashes, prctl, proc_title
 from .hooks import add_hooks, call_start_hooks
-from .script import Command
+from .script import ScriptCommand
 from .signal_state import Given, set_for_worker
 from .warm import huge_pages
 from .warm.late_settings import Late, Notes, too_late
 from .warm.preload import known, lesson, process_state, source, surroundings
 from .warm.preload.environment import raw_environment
-from .warm.preload.import_log import LogWriter
+from .warm.preload.import_log import ImportLogWriter
 from .warm.preload.importer import Importer, Unfit
-from .warm.quick_exit import Exit
+from .warm.quick_exit import QuickExit
 from .warm.script_variables import variables_set_by
 from .wire import CHANGED, Channel, Gone, to_bytes
 
@@ -109,9 +109,9 @@ class Request:
 class Imports:
     """The imported modules, hidden from sys.modules."""
 
-    def __init__(self, command: Command, modules: list[str], report: Callable[[Body], None]) -> None:
+    def __init__(self, command: ScriptCommand, modules: list[str], report: Callable[[Body], None]) -> None:
         """Import like a worker would. Raises Unfit, and ModuleNotFoundError if torch is not installed."""
-        self.exit = Exit()
+        self.exit = QuickExit()
         self.notes = Notes()
         self.environ = dict(os.environb)
         self.importer = Importer(report, self.notes.is_too_late)
@@ -237,14 +237,14 @@ class Forked:
         self._parent = parent
         self._parent_fd = parent_fd  # ends when the parent does
         self._is_adopted = False
-        self.log: LogWriter | None = None
+        self.log: ImportLogWriter | None = None
 
-    def exec_like(self, imports: Imports, path: list[str], given: Given) -> Command:
+    def exec_like(self, imports: Imports, path: list[str], given: Given) -> ScriptCommand:
         """Make this process equal to a new interpreter, and return its command. `path`: sys.path without its first
         entry."""
         request, hidden = self.request, imports.importer.hidden
         imports.importer.stamps.close()
-        self.log = LogWriter(request.fds.pop()) if request.worker else None
+        self.log = ImportLogWriter(request.fds.pop()) if request.worker else None
         if request.worker:
             set_for_worker(given)
         if request.cpus:
@@ -256,7 +256,7 @@ class Forked:
             os.close(fd)
         proc_title.show(request.argv, request.env)
         _set_environment(request.env)
-        command = Command([os.fsdecode(word) for word in request.argv])
+        command = ScriptCommand([os.fsdecode(word) for word in request.argv])
         add_hooks(request.hooks, hidden.get, command)
         _reopen_streams()
         command.set_up(path)
@@ -336,7 +336,7 @@ def _reopen_streams() -> None:
         io.TextIOWrapper.__init__(stream, binary, newline="\n", **settings)
 
 
-def main() -> Command:
+def main() -> ScriptCommand:
     """Return the command in each forked process, and never in the zygote."""
     spawner = os.getppid()
     os.set_inheritable(WIRE_FD, False)
@@ -345,7 +345,7 @@ def main() -> Command:
         select.select([channel], [], [])
         [(plan, _)] = channel.receive()
         given = Given(frozenset(plan["ignored"]), frozenset(plan["blocked"]))
-        prepared = Command(plan["argv"])
+        prepared = ScriptCommand(plan["argv"])
         prepared.set_up(list(sys.path))
         imports = Imports(prepared, plan["modules"], channel.send)
         while True:

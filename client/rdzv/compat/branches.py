@@ -13,7 +13,7 @@ from rdzv.compat.bytecode import arguments_of
 _STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
 
 
-class Assignment(NamedTuple):
+class FlagAssignment(NamedTuple):
     """The lines that run after a test of a flag and assign it, with the functions that they call."""
 
     names: frozenset[str]
@@ -35,7 +35,7 @@ class Branch(NamedTuple):
         return name in self.assigned or name in self.variables
 
 
-def around_flag(codes: list[CodeType], name: str, *, is_global: bool) -> Assignment | None:
+def around_flag(codes: list[CodeType], name: str, *, is_global: bool) -> FlagAssignment | None:
     """The flag is a global variable or an attribute. None: no code assigns it."""
     store = "STORE_GLOBAL" if is_global else "STORE_ATTR"
     if not (writers := [it for it in codes if name in it.co_names and name in arguments_of(it, store)]):
@@ -51,7 +51,7 @@ def around_flag(codes: list[CodeType], name: str, *, is_global: bool) -> Assignm
     lines += (line for it in codes if it.co_name in called for line in dis.get_instructions(it))
     names, callers = _names(lines), {it.co_name for it in writers}
     is_private = all(it.co_name in tests or not callers.isdisjoint(it.co_names) for it in readers)
-    return Assignment(names, any(it.opname == "IMPORT_NAME" for it in lines), is_private, frozenset(callers))
+    return FlagAssignment(names, any(it.opname == "IMPORT_NAME" for it in lines), is_private, frozenset(callers))
 
 
 def at_reads(codes: list[CodeType], name: str, with_locals: Container[CodeType]) -> list[Branch | None]:

@@ -23,7 +23,7 @@ import torch
 
 from rdzv.compat import torch_private
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.inprocess.meeting import Place, StepPhase, Verdict, meet
+from rdzv.inprocess.meeting import MeetingResult, RankPosition, StepPhase, meet
 from rdzv.state.tensors import bytes_of
 
 BEAT_S = 0.25  # a rank that has sent no row for this long sends where it is
@@ -126,7 +126,7 @@ class Channel:
                 continue
             self._send(self._row(point, step, message, time.monotonic() - began))
             verdict, rows = self._receive()
-            if verdict is Verdict.MET:
+            if verdict is MeetingResult.MET:
                 is_wanted = point is not StepPhase.COMMIT or any(_HEADER.unpack_from(row)[1] for row in rows)
                 self._waived = None if is_wanted else step
                 return self._messages(rows, message)
@@ -165,17 +165,17 @@ class Channel:
         self._pending, content, length = None, memoryview(bytes_of(rows)), row.numel()
         return [content[at : at + length] for at in range(0, len(content), length)]
 
-    def _receive(self) -> tuple[Verdict, list[memoryview]]:
+    def _receive(self) -> tuple[MeetingResult, list[memoryview]]:
         rows = self._wait()
         places = list(map(_place, rows))
         verdict = meet(places)
         if any(it.point is not StepPhase.ELSEWHERE for it in places):
             self._quiet = 0
-        if verdict is Verdict.APART:
+        if verdict is MeetingResult.APART:
             self.is_closed = True
             in_steps = (rank for rank, it in enumerate(places) if it.point in (StepPhase.BEGIN, StepPhase.COMMIT))
             self.first_waiting = next(in_steps, None)
-        elif verdict is Verdict.WAIVED:
+        elif verdict is MeetingResult.WAIVED:
             self._waived = next(it.step for it in places if it.point is StepPhase.BEGIN)
         return verdict, rows
 
@@ -192,7 +192,7 @@ class Channel:
         return [row[start : start + length] for row, length in zip(rows, lengths, strict=True)]
 
 
-def _place(row: memoryview) -> Place:
+def _place(row: memoryview) -> RankPosition:
     _, _, point, step, waited_s, has_met, *pairs = _HEADER.unpack_from(row)
     counts = {group: count for group, count in zip(pairs[::2], pairs[1::2], strict=True) if group}
-    return Place(StepPhase(point), step, waited_s, has_met, counts)
+    return RankPosition(StepPhase(point), step, waited_s, has_met, counts)

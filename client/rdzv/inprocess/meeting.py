@@ -25,7 +25,7 @@ class StepPhase(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RankPosition:
     """What a rank reports to all others."""
 
     point: StepPhase
@@ -35,39 +35,39 @@ class Place:
     collectives: Mapping[int, int] = field(default_factory=dict)  # that it has begun, by process group
 
 
-class Verdict(Enum):
+class MeetingResult(Enum):
     MET = auto()  # all ranks have the values of all
     AGAIN = auto()  # ranks that wait go on waiting
     WAIVED = auto()  # the step begins without an exchange
     APART = auto()  # the ranks make different steps, and no longer wait for each other
 
 
-def meet(places: Sequence[Place]) -> Verdict:
+def meet(places: Sequence[RankPosition]) -> MeetingResult:
     """Decide on the reports of all ranks."""
     waiting = [it for it in places if it.point is not StepPhase.ELSEWHERE]
     points = {(it.point, it.step) for it in waiting}
     if not points:
-        return Verdict.AGAIN
+        return MeetingResult.AGAIN
     if len(points) > 1 or waiting[0].point is StepPhase.END:
-        return Verdict.APART
+        return MeetingResult.APART
     if len(waiting) == len(places):
-        return Verdict.MET
+        return MeetingResult.MET
     if waiting[0].point is StepPhase.BASE:
-        return Verdict.AGAIN
+        return MeetingResult.AGAIN
     waited_s = max(it.waited_s for it in waiting)
     if (
         waiting[0].point is StepPhase.BEGIN
     ):  # a rank may evaluate for hours, and the commit point sends the values again
-        return Verdict.WAIVED if waited_s >= SHORT_S else Verdict.AGAIN
+        return MeetingResult.WAIVED if waited_s >= SHORT_S else MeetingResult.AGAIN
     is_awaited = _is_awaited(waiting, [it for it in places if it.point is StepPhase.ELSEWHERE])
     if all(it.has_met for it in places):  # the script's own collectives show that the ranks make this step together
         patience_s = LONG_S if is_awaited else LONGEST_S  # that collective may belong to another thread
     else:
         patience_s = SHORT_S if is_awaited else LONG_S
-    return Verdict.APART if waited_s >= patience_s else Verdict.AGAIN
+    return MeetingResult.APART if waited_s >= patience_s else MeetingResult.AGAIN
 
 
-def _is_awaited(waiting: Iterable[Place], others: Iterable[Place]) -> bool:
+def _is_awaited(waiting: Iterable[RankPosition], others: Iterable[RankPosition]) -> bool:
     """Return whether another rank has begun a collective that a waiting one has not."""
     least: dict[int, int] = {}
     for place in waiting:

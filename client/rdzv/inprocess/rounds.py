@@ -286,7 +286,7 @@ class World:
         import torch.distributed as dist
 
         from rdzv.inprocess.group import default_device
-        from rdzv.inprocess.sharing import Member, share
+        from rdzv.inprocess.sharing import GroupWorker, share
         from rdzv.inprocess.tracked_state import tracker_of
 
         loop = self._loop
@@ -309,7 +309,7 @@ class World:
         if loop.store is not None and self._state is not None and _has_round_store():
             # An older peer reads this count. If a worker is missing from it, that peer makes other collectives.
             loop.store.add(f"newer/{loop.made}", 1)
-        member = Member(
+        member = GroupWorker(
             has_state=loop.has_state,
             device=default_device(),
             open_channel=lambda: loop.open_channel(options.get("timeout")),

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess.transfer import Path, Route, Tensors, Waiting, as_bytes, name_of
+from rdzv.inprocess.transfer import Path, PendingMessages, Route, Tensors, as_bytes, name_of
 from rdzv.state.shards import Region, covers, cut, overlap, shard_of
 
 
@@ -69,7 +69,7 @@ def exchange(wanted: Tensors, own: Tensors, offers: Sequence[Parts], route: Rout
         for work in works:
             work.wait()  # lets the stream of this thread wait
     else:
-        route.wait(Waiting(works))
+        route.wait(PendingMessages(works))
     for place, received in copies:
         if received is not place:
             place.copy_(received)

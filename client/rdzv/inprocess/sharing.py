@@ -34,7 +34,7 @@ class Shared:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class GroupWorker:
     """This worker in a new group."""
 
     has_state: bool  # it has shared a state before
@@ -58,7 +58,7 @@ class _Offer:
     digests: dict[str, bytes]
 
 
-def share(tracker: Tracker | None, member: Member) -> Shared:
+def share(tracker: Tracker | None, member: GroupWorker) -> Shared:
     """Give the newest state to all workers of the default process group, and return who was new. Raises StateLostError
     if no survivor has a whole state."""
     found, were_loaded = _steps(tracker, member)
@@ -81,7 +81,7 @@ def share(tracker: Tracker | None, member: Member) -> Shared:
     return Shared(newcomers, survivors, greatest)
 
 
-def _steps(tracker: Tracker | None, member: Member) -> tuple[list[tuple[int, bool]], bool]:
+def _steps(tracker: Tracker | None, member: GroupWorker) -> tuple[list[tuple[int, bool]], bool]:
     """Return the step of each rank (-1: torn) and whether it is a survivor, and whether any has called `load`."""
     if tracker is not None and not tracker.guard.is_whole and tracker.remade.give_up():
         tracker.guard.is_whole = True
@@ -112,7 +112,7 @@ def _behind(found: Sequence[tuple[int, bool]], source: int) -> list[int]:
     return [rank for rank, (step, old) in enumerate(found) if rank != source and (not old or step < found[source][0])]
 
 
-def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) -> None:
+def _share(tracker: Tracker, member: GroupWorker, found: Sequence[tuple[int, bool]]) -> None:
     rank, size, greatest = dist.get_rank(), len(found), found[newest(found)][0]
     gather = Gather(member.device, partial(confirm_collectives, member.check))
     table = next((it for it in reversed(tracker.tables) if it.step == greatest), None)
@@ -155,7 +155,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
     tracker.number, tracker.left = number, None
 
 
-def _open_channel(tracker: Tracker, member: Member, gather: Gather) -> Channel | None:
+def _open_channel(tracker: Tracker, member: GroupWorker, gather: Gather) -> Channel | None:
     """Return None if any worker has no channel. A job with NCCL may run where gloo cannot connect."""
     channel = member.open_channel()
     errors = [it for it in gather(channel.encode() if isinstance(channel, str) else b"") if it]
@@ -187,7 +187,7 @@ def _report_differences(tracker: Tracker, digests: Sequence[dict[str, bytes]], s
 
 
 def _newest_copies(
-    tracker: Tracker, table: Table | None, offers: Sequence[_Offer], member: Member, gather: Gather
+    tracker: Tracker, table: Table | None, offers: Sequence[_Offer], member: GroupWorker, gather: Gather
 ) -> list[Copy] | None:
     """Return the copies of all earlier ranks at the greatest step. None: no worker has them."""
     ages = [(offer.age, -rank) for rank, offer in enumerate(offers) if offer.age is not None]
@@ -207,7 +207,7 @@ def _newest_copies(
 
 
 def _send_to_all_behind(
-    tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]], source: int, *, lends: bool
+    tracker: Tracker, member: GroupWorker, found: Sequence[tuple[int, bool]], source: int, *, lends: bool
 ) -> None:
     rank, behind = dist.get_rank(), _behind(found, source)
     skipped = tracker.own.names if found[rank][0] == found[source][0] else set()

@@ -167,7 +167,7 @@ class Route:
 
     def wait_for_all(self, works: Sequence[Any]) -> None:
         """Wait for results of `send`."""
-        for work in works if self.receiver is None or self.device.type == "cuda" else [Waiting(works)]:
+        for work in works if self.receiver is None or self.device.type == "cuda" else [PendingMessages(works)]:
             self.wait(work)
 
     def wait(self, work: Any) -> None:
@@ -185,7 +185,7 @@ class Route:
         work.wait()
 
 
-class Waiting:
+class PendingMessages:
     """Messages between two workers, whose `is_completed` says nothing. A thread waits for them."""
 
     def __init__(self, works: Sequence[Any]) -> None:

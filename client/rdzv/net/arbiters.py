@@ -54,10 +54,10 @@ class Folder:
 
 Arbiter: TypeAlias = Etcd | Folder
 # Where a client finds the leader of a job.
-Place: TypeAlias = tuple[Endpoint, ...] | Arbiter
+Rendezvous: TypeAlias = tuple[Endpoint, ...] | Arbiter
 
 
-def parse_place(text: str, *, port_min: int = 1) -> Place:
+def parse_place(text: str, *, port_min: int = 1) -> Rendezvous:
     """Parse an arbiter, or the endpoints of daemons. Raises ValueError with `text` in it."""
     scheme, is_url, rest = text.strip().partition("://")
     if is_url and scheme == "file":
@@ -71,7 +71,7 @@ def parse_place(text: str, *, port_min: int = 1) -> Place:
     return parse_endpoints(text, port_min=port_min)
 
 
-def format_place(place: Place, separator: str = ",") -> str:
+def format_place(place: Rendezvous, separator: str = ",") -> str:
     """Return a text that `parse_place` accepts."""
     return separator.join(map(str, place)) if isinstance(place, tuple) else str(place)
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import grpc
 
 from rdzv.net import channels, credentials
-from rdzv.net.arbiters import Place, format_place
+from rdzv.net.arbiters import Rendezvous, format_place
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import LOOK_S, Resolver
 from rendezvousd.common.backoff import doubling
@@ -63,7 +63,7 @@ class Declined(Exception):
 class Caller:
     """Calls the leading daemon of several."""
 
-    def __init__(self, place: Place, run_id: str = "") -> None:
+    def __init__(self, place: Rendezvous, run_id: str = "") -> None:
         """`run_id`: the job whose leader an arbiter names."""
         self._place = place
         self._resolver = None if isinstance(place, tuple) else Resolver(place, run_id)
@@ -217,7 +217,7 @@ class _Connections:
             old.close()
 
 
-def caller(place: Place, run_id: str) -> Caller:
+def caller(place: Rendezvous, run_id: str) -> Caller:
     """Return this process's only Caller for the daemon of this job. All its stores share the connections."""
     return _caller(place, "" if isinstance(place, tuple) else run_id)
 

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping
 
 from rdzv.node.agent.model import Assignment
-from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rdzv.node.processes.facts import PreloadRefused, SlowImport
 from rendezvousd.common.releases import OLDEST, VERSION
 from rendezvousd.common.text import one_line, size_text
 
@@ -23,8 +23,8 @@ def left_behind(names: tuple[str, ...], kill_s: float) -> str:
     return f"waiting for processes that the workers started, SIGKILL in {kill_s:.0f} s: {', '.join(names)}"
 
 
-def preload(fact: NotPreloaded | SlowImport) -> str:
-    if isinstance(fact, NotPreloaded):
+def preload(fact: PreloadRefused | SlowImport) -> str:
+    if isinstance(fact, PreloadRefused):
         return f"not preloaded: {fact.text}"
     text = f"the workers wait for import {fact.name}, {fact.after_s:.0f} s so far"
     return text if fact.left_s is None else f"{text}; they start without it in {fact.left_s:.0f} s"

@@ -17,7 +17,7 @@ import rdzv
 from rdzv.operator.accounts import read_accounts
 from rdzv.operator.client import Client
 from rdzv.operator.diagnosis import why_job
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.show import daemon_record, facts, last_job, visible_jobs
 from rendezvousd.common.redaction import secret_values, without_secrets
@@ -51,7 +51,7 @@ def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
                 entry.size, entry.mtime = len(data), int(time.time())
                 archive.addfile(entry, io.BytesIO(data))
     except FileExistsError:
-        raise Failure(ExitCode.USAGE, f"{path} exists: give another name with -o") from None
+        raise CtlError(ExitCode.USAGE, f"{path} exists: give another name with -o") from None
     except OSError as error:
-        raise Failure(ExitCode.FAILED, f"cannot write {path}: {error.strerror}") from None
+        raise CtlError(ExitCode.FAILED, f"cannot write {path}: {error.strerror}") from None
     printer.text(f"{path} has the state and the events of {job.id}. Add the consoles of its launchers to a report.")

@@ -16,14 +16,14 @@ from google.protobuf.message import Message
 
 from rdzv.net import credentials
 from rdzv.net.address import addresses
-from rdzv.net.arbiters import Place
+from rdzv.net.arbiters import Rendezvous
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, is_loopback, parse_endpoint
 from rdzv.net.guessed import why_no_token
 from rdzv.net.pinning import WrongDaemon
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
-from rdzv.operator.failures import Denied, ExitCode, Failure, TooOld
+from rdzv.operator.failures import CtlError, Denied, ExitCode, TooOld
 from rendezvousd.common import presence
 from rendezvousd.common.calls import GET_DAEMON, OPERATOR, REFUSAL_KEY, plain, serialize, trailing
 from rendezvousd.common.hints import Hint
@@ -57,11 +57,11 @@ class Answer:
 
 
 class Client:
-    """Calls the leading daemon. All methods raise Failure."""
+    """Calls the leading daemon. All methods raise CtlError."""
 
     def __init__(
         self,
-        place: Place,
+        place: Rendezvous,
         run_id: str = "",
         *,
         may_be_node: bool = False,
@@ -91,7 +91,7 @@ class Client:
             token = credentials.metadata(self._environ) if self._resolver is None else self._resolver.metadata()
             return (*token, *presence.proof())
         except OSError as error:
-            raise Failure(ExitCode.USAGE, str(error)) from None
+            raise CtlError(ExitCode.USAGE, str(error)) from None
 
     @cached_property
     def _resolver(self) -> Resolver | None:
@@ -101,10 +101,10 @@ class Client:
             ids = Resolver(self._place, "").run_ids() if self._may_be_node or not self._run_id else []
             ids = [self._run_id] if self._run_id and len(ids) != 1 else ids
         except OSError as error:
-            raise Failure(ExitCode.UNREACHABLE, str(error)) from None
+            raise CtlError(ExitCode.UNREACHABLE, str(error)) from None
         if len(ids) != 1:
             what = f"name one of {', '.join(ids)}" if ids else f"none has a daemon at {self._place}"
-            raise Failure(ExitCode.USAGE if ids else ExitCode.NOT_FOUND, f"no job is given: {what}")
+            raise CtlError(ExitCode.USAGE if ids else ExitCode.NOT_FOUND, f"no job is given: {what}")
         return Resolver(self._place, ids[0])
 
     @property
@@ -121,7 +121,7 @@ class Client:
                 if time.monotonic() >= give_up_at:
                     ended = f"; it has ended ({hint.outcome})" if (hint := self.hint()) and hint.outcome else ""
                     text = f"{error}{ended}. A job has a daemon only while its launchers run."
-                    raise Failure(ExitCode.UNREACHABLE, text) from None
+                    raise CtlError(ExitCode.UNREACHABLE, text) from None
             time.sleep(RETRY_S)
 
     def hint(self) -> Hint | None:
@@ -129,7 +129,7 @@ class Client:
         try:
             return None if self._resolver is None else self._resolver.last_hint()
         except OSError as error:
-            raise Failure(ExitCode.UNREACHABLE, str(error)) from None
+            raise CtlError(ExitCode.UNREACHABLE, str(error)) from None
 
     def close(self) -> None:
         for channel in self._channels.values():
@@ -144,7 +144,7 @@ class Client:
             self._leader = next((it for it in answers if it.view is not None and it.view.leads), None)
             away = not moves and all(it.view is None for it in answers)
             if self._leader is None and (away or time.monotonic() >= give_up_at):
-                raise Failure(ExitCode.UNREACHABLE, no_leader(answers))
+                raise CtlError(ExitCode.UNREACHABLE, no_leader(answers))
             if self._leader is None:
                 time.sleep(RETRY_S)
         return self._leader
@@ -211,18 +211,18 @@ class Client:
             call.cancel()
 
     def _check(self, error: Any, endpoint: Endpoint, *, again: bool) -> None:
-        """Return if another attempt may help. Raises Failure."""
+        """Return if another attempt may help. Raises CtlError."""
         code = error.code()
         if code is grpc.StatusCode.UNAVAILABLE and trailing(error, REFUSAL_KEY) not in FINAL:
             self._leader = None
             if again:
                 return
-            raise Failure(ExitCode.UNREACHABLE, f"the daemon at {endpoint} does not serve: {plain(error)}")
+            raise CtlError(ExitCode.UNREACHABLE, f"the daemon at {endpoint} does not serve: {plain(error)}")
         if code in DENIED:
             raise Denied(plain(error))
         if code is grpc.StatusCode.UNIMPLEMENTED:
             raise TooOld(plain(error))
-        raise Failure(CODES.get(code, ExitCode.FAILED), plain(error))
+        raise CtlError(CODES.get(code, ExitCode.FAILED), plain(error))
 
     def _ask(self, endpoints: Sequence[Endpoint], *, everywhere: bool) -> list[Answer]:
         """Call GetDaemon at all these endpoints at the same time."""
@@ -230,7 +230,7 @@ class Client:
             if endpoints:
                 credentials.tls(endpoints, self._environ)  # one of them is enough to get the certificate of all
         except (credentials.CredentialsError, WrongDaemon) as refusal:
-            raise Failure(ExitCode.USAGE, str(refusal)) from None
+            raise CtlError(ExitCode.USAGE, str(refusal)) from None
         except OSError as silence:
             return [Answer(endpoint, None, silence.strerror or str(silence)) for endpoint in endpoints]
         done: queue.SimpleQueue[tuple[Endpoint, Any]] = queue.SimpleQueue()
@@ -248,7 +248,7 @@ class Client:
                 self._channels.pop(endpoint).close()
                 return self._ask(endpoints, everywhere=everywhere)
             if error is not None and (problem := tls_problem(endpoint, self._environ)):
-                raise Failure(ExitCode.USAGE, problem)
+                raise CtlError(ExitCode.USAGE, problem)
             view = future.result() if error is None else None
             answers[endpoint] = Answer(endpoint, view, "" if error is None else plain(error))
             if view is not None and view.leads and not everywhere:
@@ -261,11 +261,11 @@ class Client:
                 options = (*OPTIONS, *UNLIMITED)
                 self._channels[endpoint] = credentials.channel(endpoint, options, self._environ)
             except OSError as error:
-                raise Failure(ExitCode.USAGE, str(error)) from None
+                raise CtlError(ExitCode.USAGE, str(error)) from None
         return self._channels[endpoint]
 
 
-class Disconnected(Failure):
+class Disconnected(CtlError):
     """A stream broke. It can be opened again."""
 
     def __init__(self, text: str) -> None:

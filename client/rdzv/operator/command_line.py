@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from rdzv.net.arbiters import parse_place
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rendezvousd.common.calls import PROFILE_MAX_S
 from rendezvousd.common.command_line import ArgumentParser, closest
 from rendezvousd.common.manual import page_path
@@ -56,14 +56,14 @@ NODES = {"bash": "_rdzvctl_nodes", "zsh": "_rdzvctl_nodes"}
 
 class _Parser(ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise Failure(ExitCode.USAGE, f"{message}; see {self.prog} --help")
+        raise CtlError(ExitCode.USAGE, f"{message}; see {self.prog} --help")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Name the command that was probably meant."""
         if isinstance(action, argparse._SubParsersAction) and value not in action.choices:
             close = closest(value, action.choices)
             meant = f"did you mean {close}?" if close else f"expected {', '.join(action.choices)}"
-            raise Failure(ExitCode.USAGE, f"unknown command {value!r}: {meant}")
+            raise CtlError(ExitCode.USAGE, f"unknown command {value!r}: {meant}")
         super()._check_value(action, value)
 
 
@@ -76,7 +76,7 @@ class _PrintCompletion(argparse.Action):
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace:
-    """Return the options. Raises Failure, and SystemExit for --help, --version and --print-completion."""
+    """Return the options. Raises CtlError, and SystemExit for --help, --version and --print-completion."""
     given = parser().parse_args(argv)
     source, text = "--endpoint", getattr(given, "endpoint", "")
     for variable in VARIABLES:
@@ -86,7 +86,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace
     try:
         given.endpoints = parse_place(text or DEFAULT_ENDPOINT)
     except ValueError as error:
-        raise Failure(ExitCode.USAGE, f"{source}: {error}") from None
+        raise CtlError(ExitCode.USAGE, f"{source}: {error}") from None
     given.format = getattr(given, "format", "table")
     return given
 

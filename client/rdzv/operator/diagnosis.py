@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
-from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
+from rdzv.operator.topics import CAUSES, REMEDIES, Heading, remedy
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.text import first_few, listed
@@ -76,7 +76,7 @@ class Facts:
 def why_job(facts: Facts) -> Diagnosis:
     """Return why a job is in its state."""
     found = next(found for rule in RULES if (found := rule(facts)) is not None)
-    if facts.job.recurring_error and found.topic in (Topic.WORKER, Topic.OUTAGE):
+    if facts.job.recurring_error and found.topic in (Heading.WORKER, Heading.OUTAGE):
         found = _with_recurring_error(found, facts.job)
     standings = first_few([node.oddity for node in facts.nodes if node.is_suspect], "hosts may be bad")
     alerts = [text for kind, text in facts.job.alerts.items() if not (standings and kind == BAD_NODE)]
@@ -113,17 +113,18 @@ def _state_of(facts: Facts, node: Node) -> Diagnosis:
     match node.state:
         case "unfit":
             return Diagnosis(
-                topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=remedy(Topic.UNFIT, node=name)
+                topic=Heading.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=remedy(Heading.UNFIT, node=name)
             )
         case "spare" if job.spares_explain and node.is_suspect:
             return _avoided(facts, node, f"{name} waits as a spare {for_s}, because rounds prefer other nodes.")
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
         case "spare" if not job.busy:
-            return Diagnosis(topic=Topic.JOINS, text=f"{name} is let in soon: {job.explain}.")
+            return Diagnosis(topic=Heading.JOINS, text=f"{name} is let in soon: {job.explain}.")
         case "running" | "succeeded" if node.state != "running" or STALL not in job.alerts:
             return Diagnosis(
-                topic=Topic.RUNNING, text=f"{name} is {node.state} {for_s}: {_ranks(node)} of {job.ranks} in {job.id}."
+                topic=Heading.RUNNING,
+                text=f"{name} is {node.state} {for_s}: {_ranks(node)} of {job.ranks} in {job.id}.",
             )
         case _:
             found = why_job(facts)
@@ -150,7 +151,7 @@ def _cause_of_end(facts: Facts) -> Diagnosis | None:
         todo = (
             "Read the daemon's log. Other jobs are served. The next daemon, or this one after a restart, tries again."
         )
-        return Diagnosis(topic=Topic.NOT_SERVED, text=f"{job.id} is not served: {job.explain}.", todo=todo)
+        return Diagnosis(topic=Heading.NOT_SERVED, text=f"{job.id} is not served: {job.explain}.", todo=todo)
     if job.state == "failed" and cause is not None:
         if cause.kind == "join-timeout" and job.cordoned_hosts:
             return _cordoned(f"{job.id} has failed: {cause.text}.", job)
@@ -163,11 +164,11 @@ def _cause_of_end(facts: Facts) -> Diagnosis | None:
             todo = (
                 "Use a standing daemon that keeps its state, as plain `rendezvousd` does. A new job has an empty store."
             )
-            return Diagnosis(topic=Topic.DAEMON, text=f"{job.id} has failed: {cause.text}.", todo=todo)
+            return Diagnosis(topic=Heading.DAEMON, text=f"{job.id} has failed: {cause.text}.", todo=todo)
         todo = f"{remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
         text = f"{job.id} has failed: {cause.text}{_each_time(facts)}."
         return Diagnosis(topic=CAUSES[cause.kind], text=text, todo=todo, details=_tail(cause.traceback))
-    return Diagnosis(topic=Topic.ENDED, text=f"{job.id}: {job.explain}.")
+    return Diagnosis(topic=Heading.ENDED, text=f"{job.id}: {job.explain}.")
 
 
 def _backend(facts: Facts) -> Diagnosis | None:
@@ -175,7 +176,7 @@ def _backend(facts: Facts) -> Diagnosis | None:
         return None
     job = facts.job
     effect = "cannot restart its workers or end" if job.state == "running" else "cannot start a round"
-    topic = Topic.FOLDER if facts.backend == "folder" else Topic.BACKEND
+    topic = Heading.FOLDER if facts.backend == "folder" else Heading.BACKEND
     return Diagnosis(topic=topic, text=f"{job.id} {effect}: {facts.trouble}.", todo=REMEDIES[topic])
 
 
@@ -189,7 +190,7 @@ def _silent(facts: Facts) -> Diagnosis | None:
     text = f"{job.id} runs, but the daemon has received nothing from {names} for {lasted}. The workers may train on."
     command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(silent[0].name)}"
     todo = f"Wait if a link is down or a host is paused. If the host is dead: {command}"
-    return Diagnosis(topic=Topic.LOST, text=text, todo=todo)
+    return Diagnosis(topic=Heading.LOST, text=text, todo=todo)
 
 
 def _outage(facts: Facts) -> Diagnosis | None:
@@ -199,8 +200,8 @@ def _outage(facts: Facts) -> Diagnosis | None:
     now = f"The next try is in {duration(job.left_s)}." if job.left_s else f"Round {job.round} tries again."
     cause = job.tried_cause or job.last_break.text
     text = f"{job.id} waits out an outage: {job.outage}. {now} Tries use no restart. In the last one, {cause}."
-    todo = remedy(Topic.OUTAGE, job=job.id)
-    return Diagnosis(topic=Topic.OUTAGE, text=text, todo=todo, details=_tail(job.last_break.traceback))
+    todo = remedy(Heading.OUTAGE, job=job.id)
+    return Diagnosis(topic=Heading.OUTAGE, text=text, todo=todo, details=_tail(job.last_break.traceback))
 
 
 def _fails_again(facts: Facts) -> Diagnosis | None:
@@ -217,8 +218,8 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
         return None
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."
-    todo = remedy(Topic.WORKER, job=job.id, node=cause.node)
-    return Diagnosis(topic=Topic.WORKER, text=text, todo=todo, details=_tail(cause.traceback))
+    todo = remedy(Heading.WORKER, job=job.id, node=cause.node)
+    return Diagnosis(topic=Heading.WORKER, text=text, todo=todo, details=_tail(cause.traceback))
 
 
 def _is_past_failures(facts: Facts, culprit: str, *, has_steps: bool) -> bool:
@@ -250,9 +251,9 @@ def _busy(facts: Facts) -> Diagnosis | None:
     if job.state != "running":
         command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(job.busy_node or 'NODE')}"
         todo = f"Wait. To give up this state and use a checkpoint: {command}"
-        return Diagnosis(topic=Topic.BUSY, text=f"{job.id} is {job.explain}.", todo=todo)
+        return Diagnosis(topic=Heading.BUSY, text=f"{job.id} is {job.explain}.", todo=todo)
     todo = f"Wait: the workers train on. To stop them now, and lose this work: rdzvctl restart {argument(job.id)}"
-    return Diagnosis(topic=Topic.BUSY, text=f"{job.id} runs: {job.explain_detail}.", todo=todo)
+    return Diagnosis(topic=Heading.BUSY, text=f"{job.id} runs: {job.explain_detail}.", todo=todo)
 
 
 def _unfit(facts: Facts) -> Diagnosis | None:
@@ -260,7 +261,7 @@ def _unfit(facts: Facts) -> Diagnosis | None:
     if node is None or job.waits_for not in ("", "nodes"):
         return None
     text = f"{job.id} {'runs' if job.state == 'running' else 'waits'}: {job.explain}."
-    return Diagnosis(topic=Topic.UNFIT, text=text, todo=remedy(Topic.UNFIT, node=node.name))
+    return Diagnosis(topic=Heading.UNFIT, text=text, todo=remedy(Heading.UNFIT, node=node.name))
 
 
 def _stopping(facts: Facts) -> Diagnosis | None:
@@ -268,12 +269,12 @@ def _stopping(facts: Facts) -> Diagnosis | None:
     if job.waits_for != "stopping":
         return None
     if job.explain_kind == About.HEALTH_CHECKS.value:
-        return Diagnosis(topic=Topic.UNFIT, text=f"{job.id} waits: {job.explain}.")
+        return Diagnosis(topic=Heading.UNFIT, text=f"{job.id} waits: {job.explain}.")
     busy = [node for node in facts.nodes if node.state in ("stopping", "leaving")]
     longest = max((node.state_s for node in busy), default=0.0)
     names, first = listed([node.name for node in busy]), busy[0].name if busy else "NODE"
     text = f"All nodes of {job.id} wait for workers to stop on {names}, for {duration(longest)} now."
-    return Diagnosis(topic=Topic.STOPPING, text=text, todo=remedy(Topic.STOPPING, node=first))
+    return Diagnosis(topic=Heading.STOPPING, text=text, todo=remedy(Heading.STOPPING, node=first))
 
 
 def _no_segment(facts: Facts) -> Diagnosis | None:
@@ -281,7 +282,7 @@ def _no_segment(facts: Facts) -> Diagnosis | None:
     if job.waits_for != "nodes" or job.explain_kind != About.NO_SEGMENT.value:
         return None
     todo = f"Start more nodes in one of these domains: rdzvctl nodes -o wide {argument(job.id)}"
-    return Diagnosis(topic=Topic.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
+    return Diagnosis(topic=Heading.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
 def _lacks_part(facts: Facts) -> Diagnosis | None:
@@ -292,7 +293,7 @@ def _lacks_part(facts: Facts) -> Diagnosis | None:
     text = " ".join(
         [f"{job.id} waits: {job.explain}.", *(sentence(it.text) for it in facts.absent("node-refused")[:1])]
     )
-    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=todo)
+    return Diagnosis(topic=Heading.TOO_FEW, text=text, todo=todo)
 
 
 def _too_few(facts: Facts) -> Diagnosis | None:
@@ -314,26 +315,28 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         last = [sentence(it.text) for it in facts.absent("node-lost")[:1]]
         return Diagnosis(topic=token.topic, text=" ".join((token.text, *last, others)).rstrip(), todo=token.todo)
     if others:
-        return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=remedy(Topic.SIMILAR_IDS, job=job.id))
+        return Diagnosis(
+            topic=Heading.SIMILAR_IDS, text=f"{text} {others}", todo=remedy(Heading.SIMILAR_IDS, job=job.id)
+        )
     if lost := facts.absent("node-lost"):
-        todo = remedy(Topic.LOST, job=job.id, node=lost[0].node)
-        return Diagnosis(topic=Topic.LOST, text=f"{text} {sentence(lost[0].text)}", todo=todo)
+        todo = remedy(Heading.LOST, job=job.id, node=lost[0].node)
+        return Diagnosis(topic=Heading.LOST, text=f"{text} {sentence(lost[0].text)}", todo=todo)
     if gone := facts.absent("node-removed") or facts.absent("node-left"):
-        todo = remedy(Topic.TOO_FEW, job=job.id)
+        todo = remedy(Heading.TOO_FEW, job=job.id)
         if facts.absent("node-removed"):
             todo += f"\nWith rdzvrun --hosts, give a drained host back: rdzvctl uncordon {argument(gone[0].node)}"
-        return Diagnosis(topic=Topic.ASKED, text=f"{text} {sentence(gone[0].text)}", todo=todo)
-    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=remedy(Topic.TOO_FEW, job=job.id))
+        return Diagnosis(topic=Heading.ASKED, text=f"{text} {sentence(gone[0].text)}", todo=todo)
+    return Diagnosis(topic=Heading.TOO_FEW, text=text, todo=remedy(Heading.TOO_FEW, job=job.id))
 
 
 def _other_waits(facts: Facts) -> Diagnosis | None:
     job = facts.job
     topic = {
-        "ready": Topic.NOT_READY,
-        "worker-lease": Topic.LEASE,
-        "lost-nodes": Topic.LOST,
-        "daemon": Topic.DAEMON,
-        "last-call": Topic.LAST_CALL,
+        "ready": Heading.NOT_READY,
+        "worker-lease": Heading.LEASE,
+        "lost-nodes": Heading.LOST,
+        "daemon": Heading.DAEMON,
+        "last-call": Heading.LAST_CALL,
     }.get(job.waits_for)
     if topic is None:
         return None
@@ -355,7 +358,7 @@ def _stalled(facts: Facts) -> Diagnosis | None:
     todo += (
         _lower_minimum(facts) if facts.is_below_minimum else f"To start them again: rdzvctl restart {argument(job.id)}"
     )
-    return Diagnosis(topic=Topic.HANG, text=text, todo=todo)
+    return Diagnosis(topic=Heading.HANG, text=text, todo=todo)
 
 
 def _running(facts: Facts) -> Diagnosis:
@@ -363,22 +366,22 @@ def _running(facts: Facts) -> Diagnosis:
     text = f"{job.id} runs: {job.explain_detail}."
     if any(node.state == "getting ready" for node in facts.nodes):
         todo = "Wait: a node can have a seat when its workers reach rdzv.rounds(). Its console has their output."
-        return Diagnosis(topic=Topic.JOINS, text=text, todo=todo)
+        return Diagnosis(topic=Heading.JOINS, text=text, todo=todo)
     if job.kept_out:
         return _kept_out(text, facts)
     if job.trainer_count < (job.target_nodes or job.max_nodes) and (token := _refused_token(text, facts)):
         return token
     if facts.is_below_minimum:
         text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
-        return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_lower_minimum(facts))
+        return Diagnosis(topic=Heading.TOO_FEW, text=text, todo=_lower_minimum(facts))
     if why := job.growth_needs:
-        return Diagnosis(topic=Topic.SPARE, text=f"{text} Spares wait, because {why}.", todo="Start more nodes.")
+        return Diagnosis(topic=Heading.SPARE, text=f"{text} Spares wait, because {why}.", todo="Start more nodes.")
     if job.spares_explain:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)
         why = "the round is full" if full else "this round lets in no more nodes"
         return _spare(facts, f"{text} Spares wait, because {why}.")
     states = {node.state for node in facts.nodes if node.state != "spare" or not node.service}
-    for state, topic in (("cooling down", Topic.SITS_OUT), ("spare", Topic.JOINS)):
+    for state, topic in (("cooling down", Heading.SITS_OUT), ("spare", Heading.JOINS)):
         if state in states:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
     return _trains(facts, text)
@@ -390,7 +393,7 @@ def _trains(facts: Facts, text: str) -> Diagnosis:
         text += " It makes steps." if job.alerts else " It makes steps, and is well."
     if job.last_break is not None:
         text += f" The previous round broke because {job.tried_cause or job.last_break.text}."
-    return Diagnosis(topic=Topic.RUNNING, text=text, todo="" if makes_steps else _while_running(job))
+    return Diagnosis(topic=Heading.RUNNING, text=text, todo="" if makes_steps else _while_running(job))
 
 
 def _makes_steps(facts: Facts) -> bool:
@@ -406,7 +409,7 @@ def _awaits_save(facts: Facts) -> Diagnosis | None:
     if not job.awaits_save:
         return None
     todo = f"Wait, or give up the steps since the last checkpoint: rdzvctl restart {argument(job.id)}"
-    topic = Topic.JOINS if any(node.state == "spare" for node in facts.nodes) else Topic.RUNNING
+    topic = Heading.JOINS if any(node.state == "spare" for node in facts.nodes) else Heading.RUNNING
     return Diagnosis(topic=topic, text=f"{job.id}: {job.explain}.", todo=todo)
 
 
@@ -415,7 +418,7 @@ def _while_running(job: Job) -> str:
         return f"Wait until the service passes its --ready-command. To see its output: rdzvctl logs {argument(job.id)}"
     if job.alerts.keys() & {WAIT, SERVICE_STATE}:  # a restart would not help
         return f"To see the last lines: rdzvctl logs {argument(job.id)}"
-    return remedy(Topic.RUNNING, job=job.id)
+    return remedy(Heading.RUNNING, job=job.id)
 
 
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
@@ -443,23 +446,23 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
 
 def _gone(facts: Facts, name: str) -> Diagnosis:
     """Explain a node that was in the job, or wanted to be."""
-    kinds = {"node-refused": Topic.OPTIONS, "node-lost": Topic.LOST}
+    kinds = {"node-refused": Heading.OPTIONS, "node-lost": Heading.LOST}
     event = next(it for it in reversed(facts.events) if it.node == name and it.kind.startswith("node-"))
-    topic = kinds.get(event.kind, Topic.ASKED)
+    topic = kinds.get(event.kind, Heading.ASKED)
     todo = remedy(topic, job=facts.job.id, node=name)
     return Diagnosis(topic=topic, text=f"In {facts.job.id}, {event.text}.", todo=todo)
 
 
 def _options(text: str, refused: Event) -> Diagnosis:
-    todo = remedy(Topic.OPTIONS, node=refused.node)
-    return Diagnosis(topic=Topic.OPTIONS, text=f"{text}. {sentence(refused.text)}", todo=todo)
+    todo = remedy(Heading.OPTIONS, node=refused.node)
+    return Diagnosis(topic=Heading.OPTIONS, text=f"{text}. {sentence(refused.text)}", todo=todo)
 
 
 def _cordoned(text: str, job: Job) -> Diagnosis:
     (host, why), *more = job.cordoned_hosts.items()
     others = f" So are {len(more)} other hosts." if len(more) > 1 else f" So is {more[0][0]}." if more else ""
     text += f" A launcher on {host} was refused, because this host is cordoned: {why.rstrip('.')}.{others}"
-    return Diagnosis(topic=Topic.CORDONED, text=text, todo=remedy(Topic.CORDONED, host=host))
+    return Diagnosis(topic=Heading.CORDONED, text=text, todo=remedy(Heading.CORDONED, host=host))
 
 
 def _others_that_wait(facts: Facts) -> str:
@@ -478,7 +481,7 @@ def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
         has_returned = joined and facts.job.round > 0 and ago_s > (facts.job.round_age_s or 0) + TOGETHER_S
         if ago_s < facts.job.age_s + TOGETHER_S and not has_returned:
             text += f" A launcher at {address} was refused {duration(ago_s)} ago: {reason}."
-            return Diagnosis(topic=Topic.TOKEN, text=text, todo=remedy(Topic.TOKEN))
+            return Diagnosis(topic=Heading.TOKEN, text=text, todo=remedy(Heading.TOKEN))
     return None
 
 
@@ -492,13 +495,13 @@ def _lower_minimum(facts: Facts) -> str:
 
 def _kept_out(text: str, facts: Facts) -> Diagnosis:
     lines = " ".join(map(sentence, facts.job.kept_out))
-    return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=remedy(Topic.SAME_ID, job=facts.job.id))
+    return Diagnosis(topic=Heading.SAME_ID, text=f"{text} {lines}", todo=remedy(Heading.SAME_ID, job=facts.job.id))
 
 
 def _avoided(facts: Facts, node: Node, text: str) -> Diagnosis:
     command = f"rdzvctl remove --job={shlex.quote(facts.job.id)} {argument(node.name)}"
     todo = f"Look at the host of {node.name}. It gets a seat only if no better node waits. To take it out: {command}"
-    return Diagnosis(topic=Topic.SITS_OUT, text=text, todo=todo)
+    return Diagnosis(topic=Heading.SITS_OUT, text=text, todo=todo)
 
 
 def _spare(facts: Facts, text: str) -> Diagnosis:
@@ -519,7 +522,7 @@ def _spare(facts: Facts, text: str) -> Diagnosis:
         )
     else:
         todo = f"It joins when the round ends: rdzvctl restart {argument(job.id)}"
-    return Diagnosis(topic=Topic.SPARE, text=text, todo=todo)
+    return Diagnosis(topic=Heading.SPARE, text=text, todo=todo)
 
 
 def _alike(facts: Facts) -> list[Job]:

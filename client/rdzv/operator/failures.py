@@ -18,7 +18,7 @@ class ExitCode(enum.IntEnum):
     UNREACHABLE = 5
 
 
-class Failure(Exception):
+class CtlError(Exception):
     """A command cannot be completed. The text is for users, and names a remedy."""
 
     def __init__(self, code: ExitCode, text: str) -> None:
@@ -26,14 +26,14 @@ class Failure(Exception):
         self.code, self.text = code, paragraph(text)
 
 
-class Denied(Failure):
+class Denied(CtlError):
     """The token is missing, or is not for this call."""
 
     def __init__(self, text: str) -> None:
         super().__init__(ExitCode.FAILED, text)
 
 
-class TooOld(Failure):
+class TooOld(CtlError):
     """The daemon does not have this call."""
 
     def __init__(self, text: str) -> None:

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from rdzv.net import credentials, job_notes
-from rdzv.net.arbiters import Place, format_place, parse_place
+from rdzv.net.arbiters import Rendezvous, format_place, parse_place
 from rdzv.net.endpoints import is_loopback
 from rdzv.net.job_notes import Note
 from rdzv.operator import job_list
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.records import Job
 from rdzv.operator.show import list_jobs, missing
 from rendezvousd.common.text import listed
@@ -31,7 +31,7 @@ NAMES_MAX = 10
 class Found:
     """A daemon with the job of a note, or the daemon at the endpoint of the command."""
 
-    place: Place
+    place: Rendezvous
     note: Note | None = None
     is_guess: bool = False  # the place is a default of rdzvctl, or of the launcher
 
@@ -50,7 +50,7 @@ class Found:
 
     def jobs(self, read: Callable[[Client], list[Job]] = list_jobs) -> list[Job]:
         """Return the job of the note, or else all jobs that the daemon shows."""
-        with contextlib.closing(self.client()) as client, contextlib.suppress(Failure):
+        with contextlib.closing(self.client()) as client, contextlib.suppress(CtlError):
             return [job for job in read(client) if self.run_id in ("", job.id)]
         return []
 
@@ -58,7 +58,7 @@ class Found:
         with contextlib.closing(self.client()) as client:
             try:
                 return any(answer.view is not None for answer in client.look())
-            except Failure:  # it refuses this user
+            except CtlError:  # it refuses this user
                 return True
 
 
@@ -74,7 +74,7 @@ def _of_notes() -> list[Found]:
     return found
 
 
-def _is_same(one: Place, other: Place) -> bool:
+def _is_same(one: Rendezvous, other: Rendezvous) -> bool:
     if not isinstance(one, Sequence) or not isinstance(other, Sequence):
         return one == other
     local = [{endpoint.port for endpoint in place if is_loopback(endpoint.host)} for place in (one, other)]
@@ -87,7 +87,8 @@ def _beyond(default: Found, noted: list[Found]) -> list[Found]:
 
 
 def find(options: Namespace) -> Found:
-    """Return the daemon for this command. If it is that of a note, `options.job` becomes its job. Raises Failure."""
+    """Return the daemon for this command. If it is that of a note, `options.job` becomes its job. Raises
+    CtlError."""
     given, noted = Found(options.endpoints, is_guess=not options.has_endpoint), _of_notes()
     if not options.has_endpoint and options.command in OF_HOSTS and (found := _with_host(options.host, given, noted)):
         return found
@@ -110,7 +111,7 @@ def _with_host(host: str | None, default: Found, noted: list[Found]) -> Found | 
         return None
     if len({format_place(job.place) for job in matches}) > 1:
         choices = [f"--endpoint={format_place(job.place)} ({job.run_id})" for job in matches]
-        raise Failure(ExitCode.USAGE, f"several jobs run on this machine: give one of {listed(choices, NAMES_MAX)}")
+        raise CtlError(ExitCode.USAGE, f"several jobs run on this machine: give one of {listed(choices, NAMES_MAX)}")
     return matches[0]
 
 
@@ -134,7 +135,7 @@ def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
         return matches[0]
     choices = [f"{job.run_id} (--endpoint={format_place(job.place)})" for job in matches]
     what = "several jobs run on this machine" if name is None else f"several jobs have the id {name!r}"
-    raise Failure(ExitCode.USAGE, f"{what}: name one of {listed(choices, NAMES_MAX)}")
+    raise CtlError(ExitCode.USAGE, f"{what}: name one of {listed(choices, NAMES_MAX)}")
 
 
 def jobs_of_notes(options: Namespace) -> list[Job]:

@@ -17,13 +17,13 @@ from rdzv.operator.accounts import all_accounts, read_accounts
 from rdzv.operator.client import RETRY_S, Client, Disconnected
 from rdzv.operator.diagnosis import Facts, why_job
 from rdzv.operator.durations import duration
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.node_table import node_table
 from rdzv.operator.printer import STYLES, Printer, fitted
 from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import paragraph
 from rdzv.operator.show import get_job, last_events, last_job, not_found, read_events, summary
-from rdzv.operator.topics import Topic
+from rdzv.operator.topics import Heading
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.text import one_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -93,7 +93,7 @@ class Patience:
     def answered(self) -> None:
         self._learns_until = time.monotonic() + LEARN_S
 
-    def covers(self, failure: Failure) -> bool:
+    def covers(self, failure: CtlError) -> bool:
         """Return whether the daemon may only be away, or may not know the job again yet."""
         if failure.code is ExitCode.UNREACHABLE and self._learns_until > -math.inf:
             self.answered()
@@ -122,7 +122,7 @@ def read(client: Client, run_id: str | None, *, follow: bool) -> Iterator[Event]
         except Disconnected as error:
             patience.answered()
             _report(f"{error}; connecting again")
-        except Failure as failure:
+        except CtlError as failure:
             if not patience.covers(failure):
                 raise
         else:
@@ -148,7 +148,7 @@ def wait(client: Client, options: Namespace, _: Printer) -> None:
     earlier = ""  # tag of a job that was over before: the user means the next one with this id
     for count, job in enumerate(_looks(client, name)):
         if job is None and seen is not None and seen.tag != earlier:
-            raise Failure(ExitCode.NOT_FOUND, f"job {name!r} is gone; it was {seen.state}")
+            raise CtlError(ExitCode.NOT_FOUND, f"job {name!r} is gone; it was {seen.state}")
         if job is not None and count == 0 and goal == "running" and job.state in OVER:
             earlier = job.tag
             _report(f"the last job {name!r} is over; waiting for the next one")
@@ -156,11 +156,11 @@ def wait(client: Client, options: Namespace, _: Printer) -> None:
             if _reached(job, goal, number):
                 return
             if job.state in OVER:
-                raise Failure(ExitCode.FAILED, f"{name} will not reach this state: {job.explain}")
+                raise CtlError(ExitCode.FAILED, f"{name} will not reach this state: {job.explain}")
         seen = job
         if give_up_at is not None and time.monotonic() >= give_up_at:
             text = _absent(client, name) if job is None else f"{name} is {job.state}: {job.explain}"
-            raise Failure(ExitCode.TIMED_OUT, f"waited {options.timeout:g} s; {text}")
+            raise CtlError(ExitCode.TIMED_OUT, f"waited {options.timeout:g} s; {text}")
 
 
 def _absent(client: Client, name: str) -> str:
@@ -196,7 +196,7 @@ def _looks(client: Client, name: str) -> Iterator[_Look | None]:
                 job = _Look(job_tag(found.uid), found.state, found.round, found.explain)
                 patience.answered()
                 is_away = False
-        except Failure as failure:
+        except CtlError as failure:
             if patience.covers(failure):
                 if failure.code is ExitCode.UNREACHABLE and not is_away:
                     _report(f"{failure.text.rstrip('.')}; trying again")
@@ -217,7 +217,7 @@ def _rest(began_at: float, least_s: float) -> None:
 
 def watch(client: Client, options: Namespace, printer: Printer) -> None:
     if printer.console is None:
-        raise Failure(ExitCode.USAGE, "watch needs a terminal: use status, or events --follow")
+        raise CtlError(ExitCode.USAGE, "watch needs a terminal: use status, or events --follow")
     from rich.live import Live
 
     job, patience = get_job(client, options.job), Patience()
@@ -228,7 +228,7 @@ def watch(client: Client, options: Namespace, printer: Printer) -> None:
                 job = get_job(client, job.id)
                 live.update(_screen(client, job, printer.console), refresh=True)
                 patience.answered()
-            except Failure as failure:
+            except CtlError as failure:
                 if not patience.covers(failure):
                     raise
                 live.update(f"{failure.text}\nTrying again. Ctrl-C ends this.", refresh=True)
@@ -243,7 +243,7 @@ def _screen(client: Client, job: Job, console: Any) -> Any:
     past = [] if job.state == "not-served" else read_events(client, job.id)
     found = why_job(Facts(job=job, events=past, trouble=client.daemon().trouble, backend=client.daemon().backend))
     head = [Text(paragraph(line)) for line in summary(job)]
-    if found.topic is not Topic.RUNNING:
+    if found.topic is not Heading.RUNNING:
         head.append(Text(paragraph(found.text), style="bold"))
     if job.state not in CALM and found.todo:
         head.append(Text(paragraph(f"To do: {found.todo}")))

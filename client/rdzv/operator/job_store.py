@@ -7,7 +7,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import StoreKey
 from rdzv.operator.safe_text import argument
@@ -25,15 +25,15 @@ def store(client: Client, options: Namespace, printer: Printer) -> None:
         printer.records(found, columns=("KEY", "BYTES", "QUEUE"), rows=rows)
         return
     if key is None:
-        raise Failure(ExitCode.USAGE, f"no key is given: rdzvctl store {argument(job.id)} {options.action} KEY")
+        raise CtlError(ExitCode.USAGE, f"no key is given: rdzvctl store {argument(job.id)} {options.action} KEY")
     if options.action == "set":
         if options.value is None:
-            raise Failure(ExitCode.USAGE, f"no value for {key!r} is given: add one, or - to read it from the input")
+            raise CtlError(ExitCode.USAGE, f"no value for {key!r} is given: add one, or - to read it from the input")
         value = sys.stdin.buffer.read() if options.value == "-" else options.value.encode()
         client.call("Set", pb.SetRequest(scope=scope, key=key, value=value), pb.SetReply, STORE)
         return
     if not client.call("Check", pb.CheckRequest(scope=scope, keys=[key]), pb.CheckReply, STORE).all_present:
-        raise Failure(ExitCode.NOT_FOUND, f"the store of {job.id} has no key {key!r}")
+        raise CtlError(ExitCode.NOT_FOUND, f"the store of {job.id} has no key {key!r}")
     if options.action == "rm":
         client.call("Delete", pb.DeleteRequest(scope=scope, key=key), pb.DeleteReply, STORE)
         return

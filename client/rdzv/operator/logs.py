@@ -7,7 +7,7 @@ import time
 from argparse import Namespace
 
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.show import last_job
 from rendezvousd.common.text import exception_at, headline, one_line
@@ -77,7 +77,7 @@ class _Reader:
             nodes = self.read()
             if not any(node.has_replied for node in nodes):
                 self.has_job = last_job(self._client, self._run_id).state in ("waiting", "running")
-        except Failure as failure:
+        except CtlError as failure:
             if failure.code not in (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND):
                 raise
             self._note("the job has ended, or its daemon is away")
@@ -103,11 +103,11 @@ def _in_order(nodes: list[pb.NodeLogs]) -> list[tuple[pb.NodeLogs, pb.WorkerLog]
     return sorted(workers, key=lambda pair: (pair[1].round, pair[1].rank))
 
 
-def _nothing(run_id: str, rank: int | None, nodes: list[pb.NodeLogs]) -> Failure:
+def _nothing(run_id: str, rank: int | None, nodes: list[pb.NodeLogs]) -> CtlError:
     if nodes and all(node.has_replied for node in nodes):
         which = "no worker" if rank is None else f"no worker with rank {rank}"
-        return Failure(ExitCode.NOT_FOUND, f"{run_id} has had {which} in its last two rounds")
-    return Failure(
+        return CtlError(ExitCode.NOT_FOUND, f"{run_id} has had {which} in its last two rounds")
+    return CtlError(
         ExitCode.FAILED,
         f"no launcher of {run_id} has sent lines. They end with it, unless a rank failed; --log-dir keeps them",
     )

@@ -9,7 +9,7 @@ from collections import Counter
 from rdzv.operator import bottlenecks
 from rdzv.operator.bottlenecks import RankTime
 from rdzv.operator.client import CALL_S, Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Profile
 from rdzv.operator.show import get_job
@@ -27,7 +27,7 @@ def profile(client: Client, options: Namespace, printer: Printer) -> None:
     ranks = [_rank_time(node.node_name, rank) for node in reply.nodes for rank in node.ranks if rank.samples]
     missing = _missing(reply, ranks)
     if not ranks:
-        raise Failure(ExitCode.FAILED, "; ".join(missing))
+        raise CtlError(ExitCode.FAILED, "; ".join(missing))
     findings = bottlenecks.findings(ranks)
     profiles = [rank for node in reply.nodes for rank in node.ranks]
     if not findings and any(rank.has_gpu for rank in profiles):

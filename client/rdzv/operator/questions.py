@@ -5,16 +5,16 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 
 
 def confirm(options: Namespace, what: str) -> None:
-    """Return if the user wants this. Raises Failure."""
+    """Return if the user wants this. Raises CtlError."""
     if options.yes:
         return
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise Failure(ExitCode.USAGE, f"this would {what}: add --yes")
+        raise CtlError(ExitCode.USAGE, f"this would {what}: add --yes")
     sys.stderr.write(f"{what[0].upper()}{what[1:]}? [y/N] ")
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failure(ExitCode.FAILED, "nothing was changed")
+        raise CtlError(ExitCode.FAILED, "nothing was changed")

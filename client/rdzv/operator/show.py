@@ -13,11 +13,11 @@ from rdzv.operator.accounts import outcome_of, read_accounts
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
 from rdzv.operator.durations import duration
-from rdzv.operator.failures import Denied, ExitCode, Failure
+from rdzv.operator.failures import CtlError, Denied, ExitCode
 from rdzv.operator.node_table import node_table, training
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
-from rdzv.operator.topics import Topic
+from rdzv.operator.topics import Heading
 from rendezvousd.common.command_line import closest
 from rendezvousd.common.explanations import About, about, not_yours
 from rendezvousd.common.manual import page_path
@@ -40,13 +40,13 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
             printer.text(sentence(job.explain))
             return
         found = why_job(facts(client, job))
-        if found.topic is not Topic.RUNNING:
+        if found.topic is not Heading.RUNNING:
             explain(found, printer, brief=job.state in ("running", "succeeded"))
         elif job.went_back.startswith(f"round {job.round} "):
             printer.text(sentence(job.went_back))
         elif job.last_break is not None:
             printer.text(f"The previous round broke because {job.last_break.text}.")
-        for alert in job.alerts.values() if found.topic is Topic.RUNNING else ():
+        for alert in job.alerts.values() if found.topic is Heading.RUNNING else ():
             printer.text(sentence(alert))
         printer.text("")
     print_nodes(job.nodes or [], printer)
@@ -86,10 +86,10 @@ def why(client: Client, options: Namespace, printer: Printer) -> ExitCode:
     """Explain a job or a node. The absence of a daemon is an answer too."""
     try:
         found = _diagnosis(client, options.job)
-    except Failure as failure:
+    except CtlError as failure:
         if failure.code is not ExitCode.UNREACHABLE:
             raise
-        explain(Diagnosis(topic=Topic.NO_DAEMON, text=sentence(failure.text)), printer)
+        explain(Diagnosis(topic=Heading.NO_DAEMON, text=sentence(failure.text)), printer)
         return ExitCode.UNREACHABLE
     explain(found, printer)
     return ExitCode.DONE
@@ -117,7 +117,7 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
         name = troubled[0] if len(troubled) == 1 else None
     try:
         return _why_with_past(client, last_job(client, name))
-    except Failure as failure:
+    except CtlError as failure:
         if name is None or not (failure.code is ExitCode.NOT_FOUND or isinstance(failure, Denied)):
             raise
         refused = next((job for job in visible_jobs(client) if name in job.cordoned_hosts), None)
@@ -208,7 +208,7 @@ def daemon(client: Client, _: Namespace, printer: Printer) -> None:
     ]
     printer.records(found, columns=columns, rows=rows)
     if not any(it.state == "leads" for it in found):
-        raise Failure(ExitCode.UNREACHABLE, no_leader(answers))
+        raise CtlError(ExitCode.UNREACHABLE, no_leader(answers))
 
 
 def daemon_record(answer: Answer) -> Daemon:
@@ -251,23 +251,24 @@ def jobs_with_nodes(client: Client) -> list[Job]:
         try:
             job = records.job(view)
             found.append(job if len(view.nodes) == view.node_count or _is_foreign(job) else _read_job(client, job.id))
-        except Failure as failure:
+        except CtlError as failure:
             if failure.code is not ExitCode.NOT_FOUND:  # the daemon has dropped it since
                 raise
     return found
 
 
 def get_job(client: Client, name: str | None) -> Job:
-    """Return a job with its nodes. Without a name, return the only one. Raises Failure with the names that exist."""
+    """Return a job with its nodes. Without a name, return the only one. Raises CtlError with the names that
+    exist."""
     if name is None:
         ids = [job.id for job in list_jobs(client)]
         if len(ids) != 1:
             what = f"name one of {_some(ids)}" if ids else "the daemon serves none"
-            raise Failure(ExitCode.USAGE if ids else ExitCode.NOT_FOUND, f"no job is given: {what}")
+            raise CtlError(ExitCode.USAGE if ids else ExitCode.NOT_FOUND, f"no job is given: {what}")
         name = ids[0]
     try:
         return _read_job(client, name)
-    except Failure as failure:
+    except CtlError as failure:
         unserved = [job for job in visible_jobs(client) if job.id == name and job.state == "not-served"]
         if unserved:
             return unserved[0]
@@ -291,7 +292,7 @@ def last_job(client: Client, name: str | None) -> Job:
     """Return what `get_job` does, or else the job that has ended last. Only for commands that explain."""
     try:
         return get_job(client, name)
-    except Failure as failure:
+    except CtlError as failure:
         if failure.code is not ExitCode.NOT_FOUND or not (accounts := read_accounts(client, name or "")):
             raise
     return accounts[0].job if name else last_job(client, accounts[0].job.id)
@@ -301,7 +302,7 @@ def last_events(client: Client, run_id: str) -> list[Event]:
     """Return what `read_events` does, or else the events of the job with this id that has ended last."""
     try:
         return read_events(client, run_id)
-    except Failure as failure:
+    except CtlError as failure:
         if failure.code is not ExitCode.NOT_FOUND or not (accounts := read_accounts(client, run_id)):
             raise
     return accounts[0].events
@@ -320,29 +321,29 @@ def read_events(client: Client, run_id: str) -> list[Event]:
             time.sleep(RETRY_S)
 
 
-def not_found(client: Client, name: str) -> Failure:
+def not_found(client: Client, name: str) -> CtlError:
     """Return the failure for a wrong job id. It names the jobs that exist."""
     try:
         return missing(name, "job", jobs=[job.id for job in list_jobs(client)])
     except Denied:
-        return Failure(ExitCode.NOT_FOUND, f"there is no job {name!r}")
+        return CtlError(ExitCode.NOT_FOUND, f"there is no job {name!r}")
 
 
-def _neither_job_nor_node(client: Client, name: str) -> Failure:
+def _neither_job_nor_node(client: Client, name: str) -> CtlError:
     what = "job or node"
     try:
         found = jobs_with_nodes(client)
     except Denied:
-        return Failure(ExitCode.NOT_FOUND, f"there is no {what} {name!r}")
+        return CtlError(ExitCode.NOT_FOUND, f"there is no {what} {name!r}")
     nodes = [node.name for job in found for node in job.nodes or []]
     return missing(name, what, jobs=[job.id for job in found], nodes=nodes)
 
 
-def missing(name: str, what: str, **existing: Sequence[str]) -> Failure:
+def missing(name: str, what: str, **existing: Sequence[str]) -> CtlError:
     """Return the failure for a wrong name, with a similar name that exists, or else with the names of each kind."""
     close = closest(name, [each for names in existing.values() for each in names])
     lists = [f"the {kind} are {_some(names)}" if names else f"there are no {kind}" for kind, names in existing.items()]
-    return Failure(
+    return CtlError(
         ExitCode.NOT_FOUND, f"there is no {what} {name!r}: {f'did you mean {close}?' if close else '; '.join(lists)}"
     )
 

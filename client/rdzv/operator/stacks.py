@@ -6,7 +6,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.show import get_job
 from rendezvousd.common.manual import page_path
@@ -21,12 +21,12 @@ def stacks(client: Client, options: Namespace, printer: Printer) -> None:
     reply = client.call("GetStacks", pb.GetStacksRequest(run_id=options.job), pb.GetStacksReply)
     workers = [it for it in reply.workers if options.rank is None or _who(it) == f"rank {options.rank}"]
     if not workers:
-        raise Failure(ExitCode.NOT_FOUND, f"{options.job} has no worker with rank {options.rank}")
+        raise CtlError(ExitCode.NOT_FOUND, f"{options.job} has no worker with rank {options.rank}")
     if not any(it.evidence.stack for it in workers):
         first = workers[0]
         why = first.evidence.no_stack or "its node did not reply in time"
         text = f"no stack of {_who(first)} on {first.node_name}: {why}"
-        raise Failure(ExitCode.FAILED, f"{text}; see {page_path('reference/rdzvctl.md')}")
+        raise CtlError(ExitCode.FAILED, f"{text}; see {page_path('reference/rdzvctl.md')}")
     alike: dict[tuple[str, tuple[str, ...]], list[pb.WorkerStack]] = {}
     for it in workers:
         alike.setdefault((it.service, tuple(it.evidence.stack) or (_unknown(it),)), []).append(it)

@@ -10,7 +10,7 @@ from argparse import Namespace
 from rdzv.operator import forecast
 from rdzv.operator.client import Client
 from rdzv.operator.durations import duration
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
 from rdzv.operator.records import Job, Node
@@ -45,7 +45,7 @@ def remove(client: Client, options: Namespace, printer: Printer) -> None:
         raise missing(options.node, "node", nodes=[node.name for job in found for node in job.nodes or []])
     if len(jobs) > 1:
         ids = ", ".join(job.id for job in jobs)
-        raise Failure(ExitCode.USAGE, f"several jobs have a node {options.node!r}: give --job, one of {ids}")
+        raise CtlError(ExitCode.USAGE, f"several jobs have a node {options.node!r}: give --job, one of {ids}")
     drained = options.command == "drain"
     if drained and any(node.name == options.node and node.first_rank is not None for node in jobs[0].nodes or []):
         _print_cost(jobs[0], options, printer)
@@ -62,12 +62,12 @@ def remove(client: Client, options: Namespace, printer: Printer) -> None:
 def scale(client: Client, options: Namespace, printer: Printer) -> None:
     target = options.target
     if options.nodes is None and target is None:
-        raise Failure(ExitCode.USAGE, "no number of nodes is given: add N, MIN:MAX or --target=N")
+        raise CtlError(ExitCode.USAGE, "no number of nodes is given: add N, MIN:MAX or --target=N")
     job = get_job(client, options.job)
     least, most = options.nodes or (job.min_nodes, job.max_nodes)
     if target is not None and not least <= target <= most:
         text = f"--target={target}: {job.id} has {least} to {most} nodes; to change this, give MIN:MAX too"
-        raise Failure(ExitCode.USAGE, text)
+        raise CtlError(ExitCode.USAGE, text)
     nodes = f"{target or least}" if target or least == most else f"{least} to {most}"
     if (target or most) < job.round_nodes or (options.grace and (target or most) > job.round_nodes):
         _print_cost(job, options, printer)

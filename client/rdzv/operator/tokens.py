@@ -13,7 +13,7 @@ from pathlib import Path
 
 from rdzv.net.credentials import TOKEN_FILE
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_file import default_path, key_path, make_key, new_secret
@@ -33,7 +33,7 @@ def token(client: Client, options: Namespace, printer: Printer) -> None:
                 certificates = f", certificates {fields[3]}" if names_certificates(fields[3]) else ""
                 printer.text(f"{fields[0]}: {fields[1]}, jobs {fields[2]}{certificates}")
     elif not options.name:
-        raise Failure(ExitCode.USAGE, f"rdzvctl token {options.action} needs the name of the token")
+        raise CtlError(ExitCode.USAGE, f"rdzvctl token {options.action} needs the name of the token")
     elif options.action == "create":
         _check(options)
         with _locked(path, create=True):
@@ -49,7 +49,7 @@ def _create(path: str, options: Namespace) -> str:
     lines = _read(path, missing_is_empty=True)
     tokens = _tokens(path, lines)
     if any(it.name == options.name for it in tokens):
-        raise Failure(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
+        raise CtlError(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
     secret = new_secret(_digest(path, tokens))
     _write(path, with_header([*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"]))
     return secret
@@ -63,7 +63,7 @@ def _digest(path: str, tokens: tuple[Token, ...]) -> str:
     try:
         return make_key(path)
     except OSError as error:
-        raise Failure(ExitCode.FAILED, f"{key_path(path)}: {error.strerror}") from None
+        raise CtlError(ExitCode.FAILED, f"{key_path(path)}: {error.strerror}") from None
 
 
 def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
@@ -73,15 +73,15 @@ def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
     revoked = {fields_of(line)[3] for line in lines if _name(line) == name}
     if not revoked:
         names = ", ".join(filter(None, map(_name, lines))) or "none"
-        raise Failure(ExitCode.NOT_FOUND, f"{path} has no token {name!r}; its tokens: {names}")
+        raise CtlError(ExitCode.NOT_FOUND, f"{path} has no token {name!r}; its tokens: {names}")
     others = _tokens(path, ["" if _name(line) == name else line for line in lines])
     if twin := next((it for it in others if _admits(it, revoked)), None):
         text = f"token {twin.name} in {path} admits the same clients as {name}: edit the file; nothing was changed"
-        raise Failure(ExitCode.FAILED, text)
+        raise CtlError(ExitCode.FAILED, text)
     copy = f"{TOKEN_FILE} names {path}, which no daemon is known to read: give the daemon's file with --file"
     before = _accepting(client, revoked)
     if may_be_copy and not before:
-        raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
+        raise CtlError(ExitCode.FAILED, f"{name} is not revoked. {copy}")
     _write(path, with_header([line for line in lines if _name(line) != name]))
     still, give_up_at = before, time.monotonic() + CONFIRM_S
     while still and time.monotonic() < give_up_at:
@@ -89,10 +89,10 @@ def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
         still = _accepting(client, revoked)
     if may_be_copy and still == before:
         _write(path, lines)
-        raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
+        raise CtlError(ExitCode.FAILED, f"{name} is not revoked. {copy}")
     if still:
         text = f"{name} is removed from {path}, but still works at {', '.join(still)}"
-        raise Failure(ExitCode.FAILED, f"{text}: revoke it in the --token-file of each daemon")
+        raise CtlError(ExitCode.FAILED, f"{text}: revoke it in the --token-file of each daemon")
     last = "" if others else " The file has no token left, so it admits no client."
     if not before:
         return f"{name} is removed from {path}. No daemon has confirmed that it reads this file.{last}"
@@ -114,7 +114,7 @@ def _tokens(path: str, lines: list[str]) -> tuple[Token, ...]:
     try:
         return parse("\n".join(lines))
     except ValueError as error:
-        raise Failure(ExitCode.FAILED, f"a daemon would ignore a change of {path}: {error}") from None
+        raise CtlError(ExitCode.FAILED, f"a daemon would ignore a change of {path}: {error}") from None
 
 
 @contextlib.contextmanager
@@ -133,10 +133,12 @@ def _locked(path: str, *, create: bool) -> Iterator[None]:
 
 def _check(options: Namespace) -> None:
     if unknown := set(options.roles.split(",")) - set(ROLES):
-        raise Failure(ExitCode.USAGE, f"--roles={options.roles}: unknown {min(unknown)!r}: expected {', '.join(ROLES)}")
+        raise CtlError(
+            ExitCode.USAGE, f"--roles={options.roles}: unknown {min(unknown)!r}: expected {', '.join(ROLES)}"
+        )
     for value in (options.name, options.jobs):
         if not value or ":" in value or not value.isprintable() or value.startswith(("#", " ")):
-            raise Failure(ExitCode.USAGE, f"{value!r}: expected printable text without a colon")
+            raise CtlError(ExitCode.USAGE, f"{value!r}: expected printable text without a colon")
 
 
 def _name(line: str) -> str:
@@ -150,9 +152,9 @@ def _read(path: str, *, missing_is_empty: bool) -> list[str]:
     except FileNotFoundError:
         if missing_is_empty:
             return []
-        raise Failure(ExitCode.NOT_FOUND, f"{path}: no such file; --file names the daemon's --token-file") from None
+        raise CtlError(ExitCode.NOT_FOUND, f"{path}: no such file; --file names the daemon's --token-file") from None
     except OSError as error:
-        raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None
+        raise CtlError(ExitCode.FAILED, f"{path}: {error.strerror}") from None
 
 
 def _write(path: str, lines: list[str]) -> None:
@@ -165,4 +167,4 @@ def _write(path: str, lines: list[str]) -> None:
             Path(path), "".join(f"{line}\n" for line in lines).encode(), is_durable=True, mode=0o600, keeps_access=True
         )
     except OSError as error:
-        raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None
+        raise CtlError(ExitCode.FAILED, f"{path}: {error.strerror}") from None

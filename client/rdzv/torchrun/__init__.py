@@ -42,7 +42,7 @@ def create_handler(params: Any) -> Any:
     The handler connects to a daemon at its first rendezvous.
     """
     from rdzv.node.cli.arguments import UsageError
-    from rdzv.node.hosting.host_rule import CannotHost
+    from rdzv.node.hosting.host_rule import HostingError
     from rdzv.node.hosting.own_daemon import NotServing
     from rdzv.torchrun.exits import failed
     from rdzv.torchrun.handler import Handler
@@ -52,7 +52,7 @@ def create_handler(params: Any) -> Any:
 
     try:
         return Handler(*prepare(node_options(params, launch_config(), launch_entry(), os.environ)))
-    except (UsageError, CannotHost, NotServing, ValueError) as error:
+    except (UsageError, HostingError, NotServing, ValueError) as error:
         raise failed(ValueError(str(error)), USAGE) from None
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from rdzv.bare import bare_torch
-from rdzv.node.processes.ports import Ports
+from rdzv.node.processes.ports import StorePorts
 
 
 class Stores:
@@ -16,7 +16,7 @@ class Stores:
     def __init__(self, port_range: tuple[int, int] | None) -> None:
         self._range = port_range
         self._open: dict[str, tuple[int, Any]] = {}
-        self._ports = Ports()
+        self._ports = StorePorts()
 
     def open(self, offer_id: str, address: str) -> int:
         """Serve a fresh store and return its port. `address`: the only one to listen on; empty: all. Blocks for some

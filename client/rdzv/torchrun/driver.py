@@ -27,10 +27,10 @@ from rdzv.node.connection.driver import NodeDriver, WorkerOrder
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.hosting.host_plan import host_plan
 from rdzv.node.hosting.moving import Meeting
-from rdzv.node.processes.ports import StoreError
+from rdzv.node.processes.ports import StoreOpenError
 from rdzv.node.processes.scratch import Scratch
 from rdzv.torchrun.bootstrap import Stores
-from rdzv.torchrun.session_process import Member, SessionProcess
+from rdzv.torchrun.session_process import ProxiedNode, SessionProcess
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import WorkerGroupPhase
 
@@ -66,7 +66,7 @@ class TorchNode(NodeDriver):
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
         node_uid = uuid.uuid4().hex
-        member = Member(options, identity(options, node_uid), time.monotonic(), host_plan(options), meeting)
+        member = ProxiedNode(options, identity(options, node_uid), time.monotonic(), host_plan(options), meeting)
         connect = partial(SessionProcess, member, on_later_round=self._left_out, on_host=self._host_reported)
         config = agent_config(options, node_uid, options.endpoints)
         self._begin(config, connect, partial(store_address, options.local_addr, options.endpoints))
@@ -236,9 +236,9 @@ class TorchNode(NodeDriver):
         try:
             return await run_blocking(lambda: self._stores.open(offer_id, address), within_s=OPEN_S)
         except TimeoutError:
-            raise StoreError(f"no store within {OPEN_S:g} s") from None
+            raise StoreOpenError(f"no store within {OPEN_S:g} s") from None
         except RuntimeError as error:  # torch raises RuntimeError
-            raise StoreError(str(error)) from error
+            raise StoreOpenError(str(error)) from error
 
     async def _close_store(self, offer_id: str) -> None:
         self._stores.drop(offer_id)

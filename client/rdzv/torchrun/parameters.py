@@ -13,8 +13,8 @@ from rdzv.net.address import given_address_problem
 from rdzv.net.arbiters import parse_place
 from rdzv.net.interfaces import host_address
 from rdzv.node import messages
-from rdzv.node.cli.arguments import Given, UsageError
-from rdzv.node.cli.command import Entry
+from rdzv.node.cli.arguments import GivenText, UsageError
+from rdzv.node.cli.command import EntryPoint
 from rdzv.node.cli.node_options import SHUTDOWN_TIMEOUT_S, NodeOptions, complete, with_node_name
 from rdzv.node.cli.rdzv_conf import RdzvConf, parse_rdzv_conf
 from rdzv.node.cli.rendezvous import NO_RUN_ID
@@ -40,14 +40,14 @@ OWN_KEYS: dict[str, tuple[str, Callable[[str], Any]]] = {
 }
 
 
-def node_options(params: Any, config: Any | None, entry: Entry | None, environ: Mapping[str, str]) -> NodeOptions:
+def node_options(params: Any, config: Any | None, entry: EntryPoint | None, environ: Mapping[str, str]) -> NodeOptions:
     """Return the node that torch's RendezvousParameters describe. `config` is the LaunchConfig behind them, and `entry`
     what the workers run, if known. Raises UsageError."""
     own, conf = _split(params.config, config)
     role = own.pop("role", "")
     if not (params.endpoint or "").strip():
         raise UsageError("--rdzv-backend=rendezvousd needs the address of rendezvousd: --rdzv-endpoint=HOST[:PORT]")
-    place = Given(params.endpoint, "--rdzv-endpoint").read(quoting(parse_place))
+    place = GivenText(params.endpoint, "--rdzv-endpoint").read(quoting(parse_place))
     if len(params.run_id.encode("utf-8", "surrogatepass")) > NAME_MAX_BYTES:
         raise UsageError(f"--rdzv-id={params.run_id}: expected at most {NAME_MAX_BYTES} bytes")
     warnings = []
@@ -110,11 +110,11 @@ def _split(given: Mapping[str, Any], config: Any | None) -> tuple[dict[str, Any]
         if (value := keys.pop(key, getattr(config, name, None))) is not None:
             with contextlib.suppress(TypeError, ValueError):  # programs give numbers of any type
                 value = value if reader is str else int(value)
-            own[name] = Given(str(value), f"--rdzv-conf: {key}").read(reader)
+            own[name] = GivenText(str(value), f"--rdzv-conf: {key}").read(reader)
     for key, value in keys.items():
         if "," in str(value):
             raise UsageError(f"{key}={value}: a comma cannot be part of a value")
-    conf = Given(",".join(f"{key}={value}" for key, value in keys.items()), "--rdzv-conf").read(
+    conf = GivenText(",".join(f"{key}={value}" for key, value in keys.items()), "--rdzv-conf").read(
         quoting(parse_rdzv_conf)
     )
     return own, conf

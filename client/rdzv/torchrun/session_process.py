@@ -28,12 +28,12 @@ from rdzv.net.channels import RESOLVER
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import DesiredState, NodeReport
 from rdzv.node.cli.node_options import NodeOptions
-from rdzv.node.connection.convert import Identity, with_own_run_id
-from rdzv.node.hosting.host import Host, make_host
-from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.connection.convert import LauncherIdentity, with_own_run_id
+from rdzv.node.hosting.host import HostingPolicy, make_host
+from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.hosting import HostPlan
 from rdzv.node.hosting.moving import Meeting, watch_leader
-from rdzv.node.hosting.own_daemon import END_S, Command, NotServing, Warnings
+from rdzv.node.hosting.own_daemon import END_S, DaemonCommand, NotServing, Warnings
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
@@ -48,11 +48,11 @@ _CODE = "import sys; sys.path[:] = sys.argv[3:]; from rdzv.torchrun.session_proc
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ProxiedNode:
     """The node that the other process connects to a daemon, and may host one for."""
 
     options: NodeOptions
-    identity: Identity
+    identity: LauncherIdentity
     began_at: float
     host: HostPlan | None  # when this node hosts the daemon
     meeting: Meeting | None
@@ -63,7 +63,7 @@ class SessionProcess:
 
     def __init__(
         self,
-        member: Member,
+        member: ProxiedNode,
         report: NodeReport,
         *,
         on_desired_state: Callable[[DesiredState], None],
@@ -236,7 +236,7 @@ async def _serve_parent(sock: socket.socket) -> None:
     first = await _read(reader)
     if first is None:
         return
-    member: Member
+    member: ProxiedNode
     _, member, report, streams_before = first
     log, news = Warnings(partial(post, "warning")).put, partial(post, "news")
     watch = watch_leader(member.meeting, partial(post, "later_round"))
@@ -298,14 +298,14 @@ async def _execute(
                 task.result()  # raises if there is a bug
 
 
-async def _host(host: Host, post: Callable[..., None]) -> None:
+async def _host(host: HostingPolicy, post: Callable[..., None]) -> None:
     try:
         await host.run()
-    except CannotHost as error:
+    except HostingError as error:
         post("cannot_host", str(error))
 
 
-async def _start_daemon(command: Command, stderr: int, pass_fds: tuple[int, int]) -> None:
+async def _start_daemon(command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
     """Start a daemon. It ignores the signals that this process ignores."""
     try:
         null = subprocess.DEVNULL

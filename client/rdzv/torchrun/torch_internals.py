@@ -19,7 +19,7 @@ from torch.distributed.elastic.agent.server.api import RunResult, SimpleElasticA
 from torch.distributed.launcher.api import LaunchConfig
 
 from rdzv.node.agent.model import Assignment, Cause
-from rdzv.node.cli.command import Entry
+from rdzv.node.cli.command import EntryPoint
 
 log = logging.getLogger("rdzv.torchrun")
 
@@ -37,7 +37,7 @@ def launch_config() -> Any | None:
     return None
 
 
-def launch_entry() -> Entry | None:
+def launch_entry() -> EntryPoint | None:
     """Return what the workers run, as rdzvrun would describe it. None: it is unknown, or a function."""
     for frame in _callers():
         if frame.f_code.co_name == "launch_agent" and isinstance(args := frame.f_locals.get("args"), list | tuple):
@@ -45,7 +45,7 @@ def launch_entry() -> Entry | None:
     return None
 
 
-def entry_of(entrypoint: object, arguments: Sequence[object]) -> Entry | None:
+def entry_of(entrypoint: object, arguments: Sequence[object]) -> EntryPoint | None:
     """Undo what torchrun makes of its command line: `python -u SCRIPT ...`, `python -u -m MODULE ...`, a program, or
     for --run-path a function that gets the script."""
     runs_path = getattr(entrypoint, "__name__", "") == "run_script_path"
@@ -53,11 +53,11 @@ def entry_of(entrypoint: object, arguments: Sequence[object]) -> Entry | None:
         return None
     args = tuple(map(str, arguments))
     if runs_path:
-        return Entry("script", args[0], args[1:]) if args else None
+        return EntryPoint("script", args[0], args[1:]) if args else None
     if entrypoint == os.environ.get("PYTHON_EXEC", sys.executable) and args[:1] == ("-u",) and len(args) > 1:
         is_module = args[1] == "-m" and len(args) > 2
-        return Entry("module", args[2], args[3:]) if is_module else Entry("script", args[1], args[2:])
-    return Entry("program", str(entrypoint), args)
+        return EntryPoint("module", args[2], args[3:]) if is_module else EntryPoint("script", args[1], args[2:])
+    return EntryPoint("program", str(entrypoint), args)
 
 
 def run_failures() -> dict[int, Any]:

@@ -20,8 +20,8 @@ from rdzv.rescue.storage.places.files import Files
 from rdzv.rescue.storage.places.folder import Folder
 from rdzv.rescue.worker import launcher_link, messages
 from rdzv.rescue.worker.files.writer import Contents
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.finding import Search
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.store import SlotStore
 from rdzv.rescue.worker.stores.store import FinishedStep
@@ -42,8 +42,8 @@ if search.newest is not None:
     print(f"resumes from step {done}: {search.newest.own.tensor(('weights', '')).tolist()}\n", end="")
 # They are replicas, so the shard of rank 0 alone would be a snapshot.
 parts = ShardTensors(found={("weights", ""): model["weights"]}, replicas=(0, 1))
-keeper = SlotKeeper(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
-holder = SlotStore(Folder(Path(training)), ranks, keeper)
+filler = SlotFiller(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
+holder = SlotStore(Folder(Path(training)), ranks, filler)
 
 
 def summed(step):

@@ -80,7 +80,7 @@ class Node:
     agent: object = None
     lines: list = field(default_factory=list)
     exit: object = None
-    seen: events.Seen = field(default_factory=events.Seen)
+    seen: events.SeenEvents = field(default_factory=events.SeenEvents)
     notified: list = field(default_factory=list)
 
 

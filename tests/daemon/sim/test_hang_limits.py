@@ -14,7 +14,7 @@ import pytest
 
 from rdzv.api import reporting
 from rdzv.node.agent.diagnosis import limits
-from rdzv.node.agent.diagnosis.limits import TICK_S, Limits, ProgressWatch
+from rdzv.node.agent.diagnosis.limits import TICK_S, HangLimits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import COUNTED, NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective
@@ -86,7 +86,7 @@ def script(seed, rank, size, hang):
 class Worker:
     def __init__(self, steps, node):
         self.steps, self.node, self.page = steps, node, Page()
-        self.reporter, self.watch = reporting._Reporter(), ProgressWatch(Limits(steps_s=LIMIT_S))
+        self.reporter, self.watch = reporting._Reporter(), ProgressWatch(HangLimits(steps_s=LIMIT_S))
         self.reporter.page, self.reporter.opened, self.reporter.follows_compiler = self.page, True, True
         self.until_at, self.called, self.has_ended = 0.0, 0, False
 

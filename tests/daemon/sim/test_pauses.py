@@ -8,7 +8,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import TICK_MAX_S, BusyWatch, Limits, Reading
+from rdzv.node.agent.diagnosis.limits import TICK_MAX_S, BusyWatch, HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.pauses import HangWatch, Look, PauseWatch
 from rdzv.page.layout import CHECKPOINT, NO_STEP, RESCUE, Stage
 from rendezvousd.common.model import Collective
@@ -16,7 +16,7 @@ from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPa
 from tests.support.job_sim import JobSim
 from tests.support.work import work_with
 
-DEFAULT = Limits(learns=True, for_rescue=True)
+DEFAULT = HangLimits(learns=True, for_rescue=True)
 SAVE = {"phase": CHECKPOINT, "is_save": True, "phase_number": 1}
 WAITING = Look(place=1)
 PLACE = 2
@@ -55,7 +55,7 @@ class Training:
     def pause(self, length_s, look=still, *, is_late=lambda seconds: False, **fields):
         """Return the seconds after which the round has broken, or None. `fields`: of the last rank's Reading."""
         self._changed += 1
-        reading = Reading(changed=self._changed, step=self.step)
+        reading = WorkerReading(changed=self._changed, step=self.step)
         number = self.sim.round.number
         began_at = self.sim.now
         while (seconds := self.sim.now - began_at) < length_s:
@@ -96,7 +96,7 @@ class Training:
 
     def _restart(self):
         for progress in self.watches:  # the rescue reports a phase, which ends the pause
-            progress.update({0: Reading(changed=-1, step=self.step, phase=RESCUE, phase_number=3)}, self.sim.now)
+            progress.update({0: WorkerReading(changed=-1, step=self.step, phase=RESCUE, phase_number=3)}, self.sim.now)
             progress.begin_round()
             progress.after_step = self.step
         self.sim.exchange()
@@ -183,7 +183,7 @@ def test_a_change_of_size_waits_for_a_save_that_moves():
 
 
 def test_a_rank_whose_wait_for_a_save_ends_gets_no_alert():
-    watch = PauseWatch(Reading(changed=1), None)
+    watch = PauseWatch(WorkerReading(changed=1), None)
     watch.usual_s = 120
     for seconds, finished in ((10, 5), (130, 5), (136, 6), (140, 7)):
         watch.idle_s = seconds

@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from rdzv.node.agent.model import KILL_S
-from rdzv.node.agent.rescue.stop_plan import Choice, Situation, decide
+from rdzv.node.agent.rescue.stop_plan import Choice, StopSituation, decide
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "1000"))
 TICKS = 300  # of a notice
@@ -78,7 +78,7 @@ class Node:
 
     def _situation(self):
         known = ("notice_s", "is_bare", "step_s", "copy_s", "write_s", "is_cut_off")
-        return Situation(
+        return StopSituation(
             **{name: getattr(self.times, name) for name in known},
             waited_s=self.now,
             stepped_s=self.now - self.step_began_at,

@@ -23,7 +23,7 @@ from rdzv.net.resolver import Resolver
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection.candidacy import Role
 from rdzv.node.hosting import moving
-from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.meeting import meet
 from rdzv.node.hosting.own_daemon import NotServing
 from rdzv.operator.failures import ExitCode
@@ -335,7 +335,7 @@ def test_root_needs_a_token_for_a_tree_of_nobody(folders, trees, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(folder_tree, "NOBODY", 54321)  # on NFS, new files get the real one
     monkeypatch.setattr(os, "lstat", lambda path: os.stat_result((*lstat(path)[:4], 54321, *lstat(path)[5:])))
-    with pytest.raises(CannotHost, match=r"its owner is 54321.*RENDEZVOUSD_TOKEN"):
+    with pytest.raises(HostingError, match=r"its owner is 54321.*RENDEZVOUSD_TOKEN"):
         enter(folders[0])
     assert "its owner is 54321" in enter(folders[0], RENDEZVOUSD_TOKEN="own")[0].warnings[0]
 
@@ -371,7 +371,7 @@ def test_files_that_cannot_be_closed_need_a_token(folders, monkeypatch):
     enter(folders[0])
     open_to_group(folders[0])
     monkeypatch.setattr(os, "chmod", lambda *_: None)
-    with pytest.raises(CannotHost, match="set the same RENDEZVOUSD_TOKEN"):
+    with pytest.raises(HostingError, match="set the same RENDEZVOUSD_TOKEN"):
         enter(folders[0])
     assert ["open to other users" in it for it in enter(folders[0], RENDEZVOUSD_TOKEN="mine")[0].warnings] == [True]
 

@@ -11,7 +11,7 @@ import pytest
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.net.tls_problem import tls_problem
-from rdzv.node.hosting.host_rule import CannotHost, HostRule, find_host
+from rdzv.node.hosting.host_rule import HostingError, HostRule, find_host
 from tests.support.certificates import make_ca, make_certificate, make_certificates
 from tests.support.daemon import DaemonProcess, daemon
 from tests.support.wire.ctl import Rdzvctl
@@ -95,5 +95,5 @@ def test_a_launcher_on_the_host_of_a_daemon_with_tls_reports_tls(certificates: P
     with daemon(certificates, *options) as served:
         endpoints = (parse_endpoint(served.endpoint),)
         rule = HostRule(when="auto", endpoints=endpoints, node_rank=0, is_master_addr=False, one_node=True)
-        with pytest.raises(CannotHost, match="uses TLS: set RENDEZVOUSD_CLIENT_CA"):
+        with pytest.raises(HostingError, match="uses TLS: set RENDEZVOUSD_CLIENT_CA"):
             asyncio.run(find_host(rule, 0.0))

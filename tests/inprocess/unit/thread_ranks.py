@@ -16,7 +16,7 @@ import torch
 from rdzv.declared import State
 from rdzv.inprocess import sharing, transfer
 from rdzv.inprocess.channel import Channel
-from rdzv.inprocess.sharing import Member, Shared, share
+from rdzv.inprocess.sharing import GroupWorker, Shared, share
 from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.state import exchange
 
@@ -82,7 +82,7 @@ class Threads:
             return Channel(SideGroup(self.get_rank(), len(of_rank), self.gatherings), check, LIMIT_S)
 
         how = {"open_channel": open_channel, "check": check, **how}
-        return self.each(lambda rank: share(tracker_of(of_rank[rank][0]), Member(of_rank[rank][1], CPU, **how)))
+        return self.each(lambda rank: share(tracker_of(of_rank[rank][0]), GroupWorker(of_rank[rank][1], CPU, **how)))
 
     def each(self, function: Callable[[int], Any]) -> list[Any]:
         """Call a function with each rank, in the thread of that rank."""

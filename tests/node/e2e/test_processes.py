@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.node.processes import supervisor
-from rdzv.node.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
+from rdzv.node.processes.facts import HelperEnded, SpawnerEnded, WorkerExited, WorkerSpawnError
 from rendezvousd.common import aio
 from tests.support.e2e import difficult_worker, harness
 from tests.support.e2e.processes_harness import LIMIT_S, fds, marked, node, own_descriptors, script, state, until
@@ -100,7 +100,7 @@ def test_a_program_that_cannot_run_is_named_and_no_process_remains(tmp_path: Pat
 
     async def story() -> None:
         async with node() as n:
-            with pytest.raises(SpawnFailed, match=text) as caught:
+            with pytest.raises(WorkerSpawnError, match=text) as caught:
                 await n.supervisor.spawn("r1", [n.python(0, SLEEP), n.worker(1, tmp_path / program)])
             assert caught.value.local_rank == 1
             assert str(tmp_path / program) in caught.value.text
@@ -120,7 +120,7 @@ def test_a_descriptor_that_is_not_open_fails_its_worker() -> None:
             os.close(writer)
             command = n.worker(0, "true")
             closed = type(command)(local_rank=0, argv=command.argv, env=command.env, stdout=writer)
-            with pytest.raises(SpawnFailed, match="Bad file descriptor"):
+            with pytest.raises(WorkerSpawnError, match="Bad file descriptor"):
                 await n.supervisor.spawn("r1", [closed])
 
     asyncio.run(story())
@@ -246,7 +246,7 @@ def test_a_spawner_that_dies_during_a_request_fails_the_request() -> None:
             spawn = asyncio.create_task(n.supervisor.spawn("r1", [n.worker(0, "true")]))
             await until(lambda: n.supervisor.alive() == 1, "the worker is ordered")
             os.kill(n.supervisor.spawner_pid, signal.SIGKILL)
-            with pytest.raises(SpawnFailed, match="spawner"):
+            with pytest.raises(WorkerSpawnError, match="spawner"):
                 await spawn
             await n.fact(SpawnerEnded)
             assert n.supervisor.alive() == 0
@@ -304,7 +304,7 @@ def test_rounds_leave_no_descriptors_behind() -> None:
                 assert await n.supervisor.stop(grace_s=HOUR_S) == 0
                 for _ in range(2):
                     assert (await n.fact(WorkerExited)).signal == signal.SIGTERM
-                with pytest.raises(SpawnFailed):
+                with pytest.raises(WorkerSpawnError):
                     await n.supervisor.spawn(uid, [n.worker(0, "/no/such/program")])
                 return own_descriptors(), fds(n.supervisor.spawner_pid)
 
@@ -328,7 +328,7 @@ def test_closing_ends_all_processes_and_releases_everything() -> None:
             await n.supervisor.close()
             assert (marked(n.mark), n.supervisor.spawner_pid, n.supervisor.alive()) == ([], 0, 0)
             assert n.facts.empty()
-            with pytest.raises(SpawnFailed, match="closed"):
+            with pytest.raises(WorkerSpawnError, match="closed"):
                 await n.supervisor.spawn("r2", [n.worker(0, "true")])
         assert own_descriptors() - before == set()
 

@@ -11,7 +11,9 @@ pytestmark = pytest.mark.smoke
 
 
 def node(name, workers=8, interfaces=("eth0",), ports=None, **variables):
-    return cures.Node(name=name, workers=workers, interfaces=interfaces, variables=variables, rdma_ports=ports or {})
+    return cures.TestedNode(
+        name=name, workers=workers, interfaces=interfaces, variables=variables, rdma_ports=ports or {}
+    )
 
 
 def tried(backend, *nodes):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from rdzv.operator.topics import Topic
+from rdzv.operator.topics import Heading
 from tests.lives.oracle.excuses import EXCUSES
 from tests.project.docs.pages import anchors
 from tests.support.paths import ROOT
@@ -18,7 +18,7 @@ def _leads_somewhere(page: str, anchor: str) -> bool:
 
 
 def test_each_answer_of_rdzvctl_leads_to_a_section() -> None:
-    assert [topic for topic in Topic if not _leads_somewhere(MANUAL, topic.value)] == []
+    assert [topic for topic in Heading if not _leads_somewhere(MANUAL, topic.value)] == []
 
 
 def test_each_page_that_a_program_or_a_manifest_names_exists() -> None:

@@ -22,7 +22,7 @@ from rdzv.rescue.storage.core import choice, copying, owner, recognition, retent
 from rdzv.rescue.storage.places import folder, lineages, place
 from rdzv.rescue.worker import resuming
 from rdzv.rescue.worker.stores.slots import later, pace, writes
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.voter import Voter
 from tests.rescue.sim.catalogue.histories import HISTORIES, PLACES, STAGES, History, all_calls, down, drawn, job
 from tests.rescue.sim.catalogue.jobs import (
@@ -134,7 +134,7 @@ def test_later_trainings_stay_while_the_gap_before_an_end_is_repeated(kind):
 
 
 def test_later_trainings_stay_while_a_training_without_its_end_is_repeated(monkeypatch):
-    monkeypatch.setattr(SlotKeeper, "file_now", lambda _: False)
+    monkeypatch.setattr(SlotFiller, "file_now", lambda _: False)
     stages = [job(Round(9, KILL), Round(1, KILL), nodes=1, **STAGES)]
     assert History(stages, "folder").play().resumed[:2] == [0, 8]
     with mutated(later.vacate, "not later.keys", "True"), pytest.raises(AssertionError, match="Furthest step"):

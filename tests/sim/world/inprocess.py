@@ -210,7 +210,7 @@ def patches() -> list[tuple[Any, str, Any]]:
     from rdzv.node.launcher import worker_links
 
     return [
-        (worker_links, "Link", SimLink),
+        (worker_links, "ProcessSocket", SimLink),
         (worker_links, "socket", SimpleNamespace(socketpair=_socketpair)),
         (worker_links, "os", SimpleNamespace(fstat=lambda number: SimpleNamespace(st_ino=number))),
     ]

@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rdzv.node.agent.hardware_readings import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, HardwareReading
 from tests.sim.world.nodes import NodeMachine, current_node
 from tests.sim.world.plan import Fault, Plan, Shape
 from tests.sim.world.round_record import ObservedRound
@@ -66,13 +66,13 @@ class Gpus:
     async def release(self) -> None:
         pass
 
-    async def read(self) -> Reading:
+    async def read(self) -> HardwareReading:
         name, shapes = self._node.name, self._shapes
         await asyncio.sleep(self._node.chance.choice(QUERY_S))
         xids = (("GPU 0", OFF_THE_BUS),) if name in shapes.xids else ()
         shapes.xids.discard(name)
         trouble = "is lost" if shapes.is_broken(name) else ""
-        return Reading(gpus={0: GpuReading(name="GPU 0", trouble=trouble, domain=shapes.rack(name))}, xids=xids)
+        return HardwareReading(gpus={0: GpuReading(name="GPU 0", trouble=trouble, domain=shapes.rack(name))}, xids=xids)
 
     read_afresh = read
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from rdzv.node.agent import model
 from rdzv.node.output.kept_lines import OutputMemory
-from rdzv.node.output.stdio import Files
+from rdzv.node.output.stdio import RoundFiles
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes import supervisor as processes
 from tests.sim.world.inprocess import RoundsLoop
@@ -53,7 +53,7 @@ class Supervisor:
         if commands:
             await asyncio.sleep(node.chance.uniform(*SPAWN_S))
             if self._withdrawn:
-                raise process_facts.SpawnFailed(0, "withdrawn")
+                raise process_facts.WorkerSpawnError(0, "withdrawn")
         started = [self._worker(command) for command in commands]
         node.workers = node.living() + started
         for worker in started:
@@ -186,10 +186,10 @@ class SimStdio:
     def hurry(self) -> None:
         pass
 
-    async def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
-        return Files({}, [""] * seat.slots, {}, {})
+    async def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> RoundFiles:
+        return RoundFiles({}, [""] * seat.slots, {}, {})
 
-    def open(self, seat: model.Assignment, files: Files) -> dict[int, tuple[int, int]]:
+    def open(self, seat: model.Assignment, files: RoundFiles) -> dict[int, tuple[int, int]]:
         return dict.fromkeys(range(seat.slots), (1, 2))
 
     def handed_over(self) -> None:

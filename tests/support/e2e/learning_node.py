@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
 from rdzv.node.launcher.worker_env import VARIES
-from rdzv.node.processes.facts import Learning, NotPreloaded, WorkerExited, ZygoteEnded, ZygotePlan
+from rdzv.node.processes.facts import Learning, PreloadRefused, WorkerExited, ZygoteEnded, ZygotePlan
 from rdzv.node.processes.supervisor import Supervisor
 from tests.support.e2e.processes_harness import marked, until
 from tests.support.e2e.zygote_node import WarmNode
@@ -52,7 +52,7 @@ class LearningNode(WarmNode):
     def on_fact(self, fact):
         if isinstance(fact, Learning):
             self.learning.append(fact)
-        elif isinstance(fact, NotPreloaded | ZygoteEnded):
+        elif isinstance(fact, PreloadRefused | ZygoteEnded):
             self.warnings.append(fact.text)
         elif isinstance(fact, WorkerExited):
             self.facts.put_nowait(fact)

@@ -12,7 +12,7 @@ import grpc
 
 from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent.model import DesiredState, NodeReport
-from rdzv.node.connection.convert import Identity
+from rdzv.node.connection.convert import LauncherIdentity
 from rdzv.node.connection.session import Session
 from rendezvousd.common import aio
 from rendezvousd.common.calls import JOIN
@@ -20,7 +20,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 
 PATIENCE_S = 20.0  # for conditions that must hold, on the busiest machine
 HEARTBEAT_MS = 50
-IDENTITY = Identity(
+IDENTITY = LauncherIdentity(
     run_id="job", node_uid="u1", node_name="n1", submission="s", spec=pb.Spec(min_nodes=1, max_nodes=2, slots=2)
 )
 

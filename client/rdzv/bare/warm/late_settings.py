@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from .preload.environment import ImportEnvironment
-    from .preload.import_log import LogWriter
+    from .preload.import_log import ImportLogWriter
 
 _TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
 _OPENBLAS_THREADS = ("OPENBLAS_NUM_THREADS", "GOTO_NUM_THREADS", "OMP_NUM_THREADS")
@@ -87,7 +87,7 @@ class Notes:
 class Late:
     """Applies late settings in a worker, when its script gets preloaded modules."""
 
-    def __init__(self, environment: ImportEnvironment, notes: Notes, log: LogWriter | None) -> None:
+    def __init__(self, environment: ImportEnvironment, notes: Notes, log: ImportLogWriter | None) -> None:
         """Create this before the script starts, because it copies the environment."""
         self._environment = environment
         self._notes = notes

@@ -31,7 +31,7 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from .preload.import_log import LogWriter
+    from .preload.import_log import ImportLogWriter
 
 _BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 # They hold nothing to save, and the kernel closes their descriptors.
@@ -40,18 +40,18 @@ _SKIPPED = (*_BUFFERS, io.BufferedReader, io.FileIO, io.StringIO, io.BytesIO)
 _SAVES_IN_C = ("h5py", "tables", "netCDF4")  # HDF5 closes its files then
 
 
-class Exit:
+class QuickExit:
     """Create it before the first import, so that its exit function is the last."""
 
     def __init__(self) -> None:
         self._pid = 0
-        self._log: LogWriter | None = None
+        self._log: ImportLogWriter | None = None
         self._preloaded: Container[str] = ()
         self._code: int | None = None  # for an exit without C's exit functions
         self._is_last = atexit._ncallbacks() == 0  # sitecustomize may have one
         atexit.register(self._at_exit)
 
-    def watch(self, log: LogWriter, preloaded: Container[str]) -> None:
+    def watch(self, log: ImportLogWriter, preloaded: Container[str]) -> None:
         """This process is a worker."""
         self._pid, self._log, self._preloaded = os.getpid(), log, preloaded
 

@@ -16,7 +16,7 @@ from .zygote_process import NEVER, Zygote
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from ..starting import Order
+    from ..starting import StartRequest
     from ..wire import Channel
 
 
@@ -46,7 +46,7 @@ class Reserves:
         except OSError:  # the zygote's end is noticed elsewhere
             return
 
-    def take(self, order: Order, log: list[int]) -> int | None:
+    def take(self, order: StartRequest, log: list[int]) -> int | None:
         """Make a reserve become this worker. Return a descriptor as `Zygote.fork` does; None: there is no reserve."""
         while self._ready:
             reserve = self._ready.pop(0)

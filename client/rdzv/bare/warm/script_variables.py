@@ -15,7 +15,7 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from ..script import Command
+    from ..script import ScriptCommand
 
 FILES_MAX = 200  # modules beside the script; each takes a tenth of a millisecond
 
@@ -28,7 +28,7 @@ _SETS = re.compile(
 _SETTERS = ("setdefault(", "putenv(")  # other calls with a name and a value only read the variable
 
 
-def variables_set_by(command: Command, environ: Mapping[str, str]) -> dict[str, str]:
+def variables_set_by(command: ScriptCommand, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that the script seems to set, with their values; empty: unknown. Those that already have the
     same or an unknown value in `environ` are left out."""
     found: dict[str, str] = {}
@@ -43,7 +43,7 @@ def variables_set_by(command: Command, environ: Mapping[str, str]) -> dict[str, 
     return found
 
 
-def sources(command: Command) -> Iterator[str]:
+def sources(command: ScriptCommand) -> Iterator[str]:
     """Yield the text of the script, and of the modules beside it that it imports."""
     folder = command.path0 or os.getcwd()
     if command.module is not None:

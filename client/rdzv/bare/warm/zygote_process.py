@@ -9,7 +9,7 @@ import socket
 import time
 
 from ..signal_state import Given, of_zygote
-from ..starting import Order, read_now, start
+from ..starting import StartRequest, read_now, start
 from ..wire import Channel, Gone
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -45,7 +45,7 @@ class Zygote:
         self.generation = 0  # numbers the zygotes with learned modules; 0: it has none
 
     @classmethod
-    def start(cls, order: Order, given: Given) -> Zygote:
+    def start(cls, order: StartRequest, given: Given) -> Zygote:
         """Start the first zygote by exec. Raises OSError."""
         ours, theirs = socket.socketpair()
         prepare = order.body["prepare"]
@@ -89,7 +89,7 @@ class Zygote:
             elif text:
                 self.problem = {"text": text.decode("utf-8", "replace")}
 
-    def fork(self, order: Order, log: Sequence[int]) -> int:
+    def fork(self, order: StartRequest, log: Sequence[int]) -> int:
         """Make it fork a process for the order's script. Return a descriptor that yields the pid or an error text.
         It ends without data if the process will never be forked. The order's descriptors are copied. `log`: that of
         a worker's import log. Raises Gone, OSError."""

@@ -13,7 +13,7 @@ import time
 
 from ..kill_tree import send
 from ..signal_state import Given
-from ..starting import Order, read_now
+from ..starting import StartRequest, read_now
 from ..wire import CHANGED, Channel, Gone
 from .reserves import Reserves
 from .warming import Warming
@@ -32,13 +32,13 @@ if TYPE_CHECKING:
         def post(self, body: Body) -> None:
             """Send a message to the launcher."""
 
-        def execute(self, order: Order) -> None:
+        def execute(self, order: StartRequest) -> None:
             """Start a process by exec."""
 
-        def forked(self, order: Order, pid: int) -> None:
+        def forked(self, order: StartRequest, pid: int) -> None:
             """Add a forked process."""
 
-        def fail(self, order: Order, text: str) -> None:
+        def fail(self, order: StartRequest, text: str) -> None:
             """Report that a process was not started."""
 
 
@@ -49,17 +49,17 @@ class Zygotes:
     def __init__(self, owner: Owner, given: Given) -> None:
         self._owner = owner
         self._given = given
-        self._plan: Order | None = None  # how to start the zygote
+        self._plan: StartRequest | None = None  # how to start the zygote
         self._zygote: Zygote | None = None
         self._learned: Zygote | None = None
         self._warming = Warming({}, owner.post)
         self._slow_s = self._too_slow_s = 0.0
         self._restarts = self._learned_reserves = 0
         self._reported = ""  # the module that was reported as slow
-        self._waiting: list[Order] = []  # for the zygote to be ready, or reaped
+        self._waiting: list[StartRequest] = []  # for the zygote to be ready, or reaped
         self._waiting_since = NEVER
         self._is_holding = False  # workers among them wait for the zygote that is learning
-        self._forking: dict[int, tuple[Order, Zygote]] = {}  # by the descriptor for the pid
+        self._forking: dict[int, tuple[StartRequest, Zygote]] = {}  # by the descriptor for the pid
         self._reserves = Reserves()
 
     # ------------------------------------------------------------------------------------------------ what they are
@@ -86,7 +86,7 @@ class Zygotes:
 
     # ------------------------------------------------------------------------------------------------ orders
 
-    def start(self, order: Order) -> None:
+    def start(self, order: StartRequest) -> None:
         self._plan = order
         self._warming = Warming(order.body, self._owner.post)
         self._slow_s, self._too_slow_s = order.body["slow_s"], order.body["too_slow_s"]
@@ -94,7 +94,7 @@ class Zygotes:
         self._learned_reserves = order.body["learned_reserves"]
         self._start_zygote(order)
 
-    def take(self, order: Order) -> None:
+    def take(self, order: StartRequest) -> None:
         """Start a process: from the zygote once it is ready, or by exec without one."""
         zygote = self._in_use if order.is_worker else self._zygote
         if zygote is None:
@@ -133,7 +133,7 @@ class Zygotes:
         """Return what is known of the start of a worker that was forked."""
         return self._warming.workers.close(ident)
 
-    def withdraw(self, which: Callable[[Order], bool]) -> None:
+    def withdraw(self, which: Callable[[StartRequest], bool]) -> None:
         """Cancel orders that are not started yet."""
         for order in list(filter(which, self._waiting)):
             self._waiting.remove(order)
@@ -147,12 +147,12 @@ class Zygotes:
         if self._in_use is not None:
             send(os.kill, self._in_use.pid, signal.SIGKILL)
 
-    def _wait(self, order: Order) -> None:
+    def _wait(self, order: StartRequest) -> None:
         if not self._waiting:
             self._waiting_since = time.monotonic()
         self._waiting.append(order)
 
-    def _fork(self, zygote: Zygote, order: Order) -> None:
+    def _fork(self, zygote: Zygote, order: StartRequest) -> None:
         try:
             log = [self._warming.workers.open(order.ident, zygote.generation)] if order.is_worker else []
             start_fd = self._reserves.take(order, log) if order.is_worker else None
@@ -162,8 +162,8 @@ class Zygotes:
         except OSError as refused:
             self._owner.fail(order, f"cannot fork: {refused.strerror}")
 
-    def _start_zygote(self, plan: Order) -> None:
-        order = Order(plan.body, [os.dup(fd) for fd in plan.fds])
+    def _start_zygote(self, plan: StartRequest) -> None:
+        order = StartRequest(plan.body, [os.dup(fd) for fd in plan.fds])
         try:
             self._zygote = Zygote.start(order, self._given)
         except OSError as refused:
@@ -244,7 +244,7 @@ class Zygotes:
             else:
                 self._start_otherwise(order, zygote, has_changed=text == CHANGED, was_reserve=was_reserve)
 
-    def _start_otherwise(self, order: Order, zygote: Zygote, *, has_changed: bool, was_reserve: bool) -> None:
+    def _start_otherwise(self, order: StartRequest, zygote: Zygote, *, has_changed: bool, was_reserve: bool) -> None:
         """Start a process that a zygote or its reserve has not forked, because it is gone or has refused."""
         self.worker_ended(order.ident)
         if has_changed:

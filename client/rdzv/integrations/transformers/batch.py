@@ -122,16 +122,16 @@ def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None
         note_world_sizes(*((args.world_size, args.world_size) if is_fixed else (1, args.train_batch_size)))
         yield None
         return
-    keeper = GlobalBatch(trainer, checkpoint)
-    batch, own = keeper.batch, (args.per_device_train_batch_size, args.gradient_accumulation_steps)
+    adapter = GlobalBatch(trainer, checkpoint)
+    batch, own = adapter.batch, (args.per_device_train_batch_size, args.gradient_accumulation_steps)
     args.gradient_accumulation_steps = batch.accumulated
     if batch.reduced:
         args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
     stack = ExitStack()
-    NAMES.replace(stack, trainer, "set_initial_training_values", keeper.count_steps)
-    NAMES.replace(stack, trainer, "get_train_dataloader", keeper.make_loader)
+    NAMES.replace(stack, trainer, "set_initial_training_values", adapter.count_steps)
+    NAMES.replace(stack, trainer, "get_train_dataloader", adapter.make_loader)
     try:
-        yield keeper
+        yield adapter
     finally:
         stack.close()
         args.per_device_train_batch_size, args.gradient_accumulation_steps = own

@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from rdzv.node.agent.hardware_readings import Reading
-from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
+from rdzv.node.agent.hardware_readings import HardwareReading
+from rdzv.node.agent.model import DesiredState, LoopPhase, WatchReason
 from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.checkpoints import Checkpoints, Unsaved
 from rendezvousd.common.model import COLLECTIVE, SPAWN, WorkerEvidence
@@ -173,7 +173,7 @@ class WorkersSeen(Struct, frozen=True, kw_only=True):
     """Which workers are busy. See rdzv.node.agent.diagnosis.limits."""
 
     round_uid: str
-    watch: Watch
+    watch: WatchReason
     busy: tuple[str, ...] = ()
     saves: bool = False
 
@@ -444,7 +444,7 @@ class HardwareRead(Struct, frozen=True, kw_only=True):
     """The reply to the ReadHardware with this number."""
 
     number: int
-    reading: Reading
+    reading: HardwareReading
 
 
 class CommandChecked(Struct, frozen=True, kw_only=True):

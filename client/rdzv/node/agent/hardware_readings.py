@@ -24,7 +24,7 @@ class GpuReading(Struct, frozen=True, kw_only=True):
     domain: str = ""  # its NVLink clique
 
 
-class Reading(Struct, frozen=True, kw_only=True):
+class HardwareReading(Struct, frozen=True, kw_only=True):
     """The hardware of a node at one moment."""
 
     gpus: Mapping[int, GpuReading] = field(default_factory=dict)  # by their position in the job, as local ranks are

@@ -240,7 +240,7 @@ class LoopPhase(enum.Enum):
     LEFT = "left"  # it has left the loop before the others
 
 
-class Watch(enum.Enum):
+class WatchReason(enum.Enum):
     """Why the launcher looks whether its workers are busy."""
 
     ANSWER = "the daemon asks"
@@ -344,7 +344,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     after_step: int | None = None  # that the job had reached before this round; None: unknown
     went_back: tuple[int, int] | None = None  # as in Work
     world_sizes: tuple[int, int, bool] | None = None  # the same
-    watched: Watch | None = None  # what `busy` and `saves` were seen for; None: they are not known
+    watched: WatchReason | None = None  # what `busy` and `saves` were seen for; None: they are not known
     busy: tuple[str, ...] = ()  # what each busy worker does
     saves: bool = False  # as in Work
     vitals: Vitals = Vitals()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rdzv.node.agent.failures.gate_state import unreaped
 from rdzv.node.agent.failures.hardware import GPU
 from rdzv.node.agent.membership import contact
-from rdzv.node.agent.model import AtStake, LoopPhase, MemberInfo, NodeReport, Rescuing, Watch, Work, WorkerGroup
+from rdzv.node.agent.model import AtStake, LoopPhase, MemberInfo, NodeReport, Rescuing, WatchReason, Work, WorkerGroup
 from rdzv.node.agent.persistence import copies
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE
@@ -80,7 +80,7 @@ def _member(agent: Agent) -> MemberInfo:
 def _at_stake(agent: Agent, group: WorkerGroup) -> AtStake:
     """Return what the workers of `group` would lose in a stop now, and which steps they have reached or lost."""
     answers, waits = (
-        group.watched is Watch.ANSWER,
+        group.watched is WatchReason.ANSWER,
         agent.inprocess.held_stop is not None and agent.inprocess.held_stop.is_overdue,
     )
     # A worker that has left its loop cannot go on in another round, and would begin its training again.

@@ -31,7 +31,7 @@ _NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class GivenText:
     """One text, and where it was given: "--nnodes" or "PET_NNODES"."""
 
     text: str
@@ -52,7 +52,7 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    given: Mapping[str, Given]  # by dest; a flag has "1" or "0"
+    given: Mapping[str, GivenText]  # by dest; a flag has "1" or "0"
     script: str
     script_args: tuple[str, ...]
 
@@ -82,22 +82,22 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
     parsed = vars(parser().parse_args(head))
     parsed.update({dest: ",".join(texts) for dest, texts in parsed.items() if ARGUMENTS[dest].is_list})
     if "print_completion" in parsed:
-        _print_completion(Given(parsed["print_completion"], "--print-completion"))
+        _print_completion(GivenText(parsed["print_completion"], "--print-completion"))
     if "wrap" in parsed and script is None:
         raise UsageError("--wrap expects a command: rdzvrun [options] --wrap accelerate launch train.py")
     if "self_test" in parsed and "wrap" not in parsed:
         script = _self_test(parsed, script)
     if script is None:
         raise UsageError("no training script: expected rdzvrun [options] script.py [arguments]; see rdzvrun --help")
-    given = {dest: Given(text, f"--{ARGUMENTS[dest].name}") for dest, text in parsed.items()}
+    given = {dest: GivenText(text, f"--{ARGUMENTS[dest].name}") for dest, text in parsed.items()}
     for dest, argument in ARGUMENTS.items():
         text = environ.get(argument.environment, "") if argument.variable else ""
         if text and dest not in given:
-            given[dest] = Given(text, argument.environment)
+            given[dest] = GivenText(text, argument.environment)
     return CommandLine(given, script, tuple(tail))
 
 
-def _print_completion(shell: Given) -> NoReturn:
+def _print_completion(shell: GivenText) -> NoReturn:
     import shtab
 
     if shell.text not in shtab.SUPPORTED_SHELLS:

@@ -39,7 +39,7 @@ class Chaos:
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class PlannedFault:
     at_s: float  # since the start of --chaos
     kind: Kind
     pick: float  # 0 to 1: selects one of the possible targets
@@ -65,7 +65,7 @@ def parse_chaos(text: str) -> Chaos:
     return Chaos(tuple(means.items()), seed)
 
 
-def schedule(chaos: Chaos, seed: int) -> Iterator[Fault]:
+def schedule(chaos: Chaos, seed: int) -> Iterator[PlannedFault]:
     """Yield all faults in their order, without end. A seed always yields the same ones. The intervals of each kind are
     exponential, so the time since the last fault does not predict the next one."""
     chance = random.Random(seed)
@@ -74,7 +74,7 @@ def schedule(chaos: Chaos, seed: int) -> Iterator[Fault]:
     heapq.heapify(due)
     while True:
         at_s, kind = due[0]
-        yield Fault(at_s, kind, chance.random())
+        yield PlannedFault(at_s, kind, chance.random())
         heapq.heapreplace(due, (at_s + chance.expovariate(1 / means[kind]), kind))
 
 

@@ -16,7 +16,7 @@ _OF_NODE = re.compile(r"-*(?:\w+\.)*(?:node|machine|group|host)[-_](?:rank|id|in
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class EntryPoint:
     """What the workers of a node run, as the user has named it."""
 
     kind: Literal["script", "module", "program"]

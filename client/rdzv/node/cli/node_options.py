@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
-from rdzv.net.arbiters import Arbiter, Etcd, Folder, Place
+from rdzv.net.arbiters import Arbiter, Etcd, Folder, Rendezvous
 from rdzv.net.credentials import certificate_warnings
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
-from rdzv.node.agent.diagnosis.limits import Limits
+from rdzv.node.agent.diagnosis.limits import HangLimits
 from rdzv.node.cli.arguments import UsageError
-from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory
+from rdzv.node.cli.command import Command, EntryPoint, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf
 from rdzv.node.schedulers import slurm
 from rdzv.node.schedulers.allocation import scheduler_host, scheduler_job, scheduler_submission
@@ -56,7 +56,7 @@ class NodeOptions:
     # The daemon must know of these, but torch's agent cannot offer them.
     on_daemon_loss: Literal["continue", "stop"] = "continue"
     drain_signals: tuple[str, ...] = ()
-    hang_limits: Limits = field(default_factory=Limits)  # how long workers may make no progress
+    hang_limits: HangLimits = field(default_factory=HangLimits)  # how long workers may make no progress
     health_command: str = ""  # the site's own check, for `sh -c`; empty: none
     on_event: str = ""  # for `sh -c`; empty: none
     bad_hosts_file: str = ""
@@ -78,7 +78,7 @@ class NodeOptions:
     entry_digest: bytes = b""
 
     @property
-    def place(self) -> Place:
+    def place(self) -> Rendezvous:
         """Return where the daemon is found."""
         return self.arbiter or self.endpoints
 
@@ -119,7 +119,7 @@ class NodeOptions:
 Described = TypeVar("Described", bound=NodeOptions)
 
 
-def complete(given: Described, entry: Entry | None, environ: Mapping[str, str]) -> Described:
+def complete(given: Described, entry: EntryPoint | None, environ: Mapping[str, str]) -> Described:
     """Return the options with all that follows from each other, from the scheduler and from `entry`. None: the workers
     run a function. Raises UsageError."""
     conf = given.rdzv_conf
@@ -165,7 +165,7 @@ def _round_sizes(given: NodeOptions) -> tuple[int, int]:
     return first, last
 
 
-def _command(given: NodeOptions, entry: Entry, environ: Mapping[str, str]) -> Command:
+def _command(given: NodeOptions, entry: EntryPoint, environ: Mapping[str, str]) -> Command:
     """Return what this node runs. Other commands may have its run id if that comes from Slurm's allocation or from the
     default endpoint. Nodes with a role or with services are meant to run different commands."""
     is_shared = (given.is_default_endpoint or slurm.is_in_job(environ)) and not given.run_id and not given.role

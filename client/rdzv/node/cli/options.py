@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Literal
 
-from rdzv.node.agent.diagnosis.limits import Limits
+from rdzv.node.agent.diagnosis.limits import HangLimits
 from rdzv.node.agent.failures import hardware
 from rdzv.node.cli import services
-from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
+from rdzv.node.cli.arguments import CommandLine, GivenText, UsageError, read
 from rdzv.node.cli.chaos import Chaos
-from rdzv.node.cli.command import Entry, working_directory
+from rdzv.node.cli.command import EntryPoint, working_directory
 from rdzv.node.cli.confines import cpu_count
 from rdzv.node.cli.devices import DeviceError, count_devices, has_plugin_backends, visibility_variable
 from rdzv.node.cli.node_options import NodeOptions, complete
@@ -168,9 +168,11 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
     if options.has_services and options.standalone:
         raise UsageError("a trainer and its services need a place to meet: give all the same --rdzv-endpoint=HOST")
     if service:  # nothing is preloaded for it, and nothing watches its steps
-        options = replace(options, start_method="exec", counts_steps=False, hang_limits=Limits(), warns_of_size=False)
+        options = replace(
+            options, start_method="exec", counts_steps=False, hang_limits=HangLimits(), warns_of_size=False
+        )
     numa = line.take("numa_binding", "", choice("node", "socket", "exclusive", "core-complex"))
-    entry = Entry(
+    entry = EntryPoint(
         "module" if options.module else "program" if options.no_python else "script", line.script, line.script_args
     )
     options = complete(replace(options, warnings=(*notes, *_without_effect(line))), entry, environ)
@@ -201,7 +203,7 @@ def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, An
     fields = line.fields()
     for variable, (name, reader) in _TORCH_VARIABLES.items():
         if name not in fields and environ.get(variable):
-            fields[name] = Given(environ[variable], variable).read(reader)
+            fields[name] = GivenText(environ[variable], variable).read(reader)
     if "drain_grace_s" in fields:
         fields.setdefault("drain_signals", ("SIGTERM",))
     if "resume_args" in fields and "checkpoint_dir" not in fields:
@@ -310,7 +312,7 @@ def _outage_timeout_s(line: CommandLine) -> float | None:
     return None if is_auto else line.given["outage_timeout"].read(as_seconds_or_auto)
 
 
-def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) -> Options:
+def _with_lineage(options: Options, entry: EntryPoint, environ: Mapping[str, str]) -> Options:
     job, continues = scheduler_lineage(environ)
     named = options.run_id if options.run_id_given else ""
     words = without_secrets(" ".join([entry.name, *entry.args]), secret_values(environ))
@@ -354,7 +356,7 @@ def _rescue(line: CommandLine) -> bool:
     return rescue
 
 
-def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options:
+def _bound(options: Options, numa: GivenText, environ: Mapping[str, str]) -> Options:
     """Return the options with the CPUs of each worker. It asks torch in a child process."""
     try:
         cpus = worker_cpus(numa.text, options.nproc_per_node, environ)
@@ -366,12 +368,12 @@ def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options
     return replace(options, warnings=(*options.warnings, note))
 
 
-def _hang_limits(line: CommandLine, environ: Mapping[str, str], *, rescue: bool) -> Limits:
+def _hang_limits(line: CommandLine, environ: Mapping[str, str], *, rescue: bool) -> HangLimits:
     """Return how long workers may make no progress."""
     for_rescue = rescue and "hang_timeout" not in line.given
     learns = for_rescue or line.text("hang_timeout") == "auto"
     sleep_s = number(environ.get("TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT", ""))
-    return Limits(
+    return HangLimits(
         steps_s=None if learns else line.take("hang_timeout", None, as_timeout_or_auto),
         learns=learns,
         for_rescue=for_rescue,
@@ -450,7 +452,7 @@ def _check_script(script: str, directory: str) -> None:
 
 
 def _nproc(line: CommandLine, environ: Mapping[str, str], *, virtual: bool) -> int:
-    given = line.given.get("nproc_per_node", Given("1", "--nproc-per-node"))
+    given = line.given.get("nproc_per_node", GivenText("1", "--nproc-per-node"))
     text = given.text.strip()
     count = int(text) if is_whole(text) and 1 <= int(text) <= COUNT_MAX else _count(given, text, environ)
     variable = visibility_variable(environ)
@@ -460,7 +462,7 @@ def _nproc(line: CommandLine, environ: Mapping[str, str], *, virtual: bool) -> i
     return count
 
 
-def _count(given: Given, text: str, environ: Mapping[str, str]) -> int:
+def _count(given: GivenText, text: str, environ: Mapping[str, str]) -> int:
     """Return the number of workers: one for each device of the kind `text`."""
     if text == "cpu":
         return cpu_count()

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from rdzv.net.arbiters import ETCD_PORT, Etcd, Folder, etcd, parse_place
 from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint
-from rdzv.node.cli.arguments import CommandLine, Given, UsageError
+from rdzv.node.cli.arguments import CommandLine, GivenText, UsageError
 from rdzv.node.cli.node_options import Described
 from rdzv.node.cli.rdzv_conf import ETCD_FILES
 from rdzv.node.cli.several_addresses import one_address
@@ -75,7 +75,7 @@ def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
         return None
 
 
-def _at_endpoints(options: Described, given: Given) -> Described:
+def _at_endpoints(options: Described, given: GivenText) -> Described:
     found = given.read(quoting(lambda text: parse_place(text, port_min=0)))
     if not isinstance(found, tuple):
         return replace(options, arbiter=found)
@@ -92,9 +92,9 @@ def _at_master(options: Described, line: CommandLine, environ: Mapping[str, str]
     address = line.given.get("master_addr")
     if options.max_nodes > 1 and not line.text("master_addr"):
         # Schedulers set these for scripts that do not use torchrun.
-        address = Given(environ.get("MASTER_ADDR", ""), "MASTER_ADDR")
+        address = GivenText(environ.get("MASTER_ADDR", ""), "MASTER_ADDR")
         if "master_port" not in line.given and environ.get("MASTER_PORT"):
-            port = Given(environ["MASTER_PORT"], "MASTER_PORT").read(whole(1, 65535))
+            port = GivenText(environ["MASTER_PORT"], "MASTER_PORT").read(whole(1, 65535))
     if address is None or not address.text:
         is_c10d = line.text("rdzv_backend") == "c10d"
         here = Endpoint(MASTER.host, port or (DEFAULT_PORT if is_c10d else MASTER.port))

@@ -10,7 +10,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import NamedTuple
 
-from rdzv.node.cli.arguments import CommandLine, Given, UsageError
+from rdzv.node.cli.arguments import CommandLine, GivenText, UsageError
 from rendezvousd.common.extras import install_command
 
 LATEST = "latest"
@@ -27,7 +27,7 @@ class RescuePlaces(NamedTuple):
     rescue_export: str = ""
 
 
-def branch_option(line: CommandLine) -> Given | None:
+def branch_option(line: CommandLine) -> GivenText | None:
     """Return the option with which the job only reads its named rescue. Raises UsageError."""
     found = [line.given["rescue_export"]] if line.text("rescue_export") else []
     if line.text("rescue_settings") == "new":
@@ -83,7 +83,7 @@ def is_url(text: str) -> bool:
     return "://" in text or text.startswith(("s3:", "gs:", "az:"))
 
 
-def _of_directory(given: Given) -> RescuePlaces:
+def _of_directory(given: GivenText) -> RescuePlaces:
     if is_url(given.text):
         return RescuePlaces(rescue_bucket=_url(given))
     if os.path.isfile(given.text):
@@ -91,7 +91,7 @@ def _of_directory(given: Given) -> RescuePlaces:
     return RescuePlaces(rescue_dir=os.path.abspath(given.text))
 
 
-def _url(given: Given) -> str:
+def _url(given: GivenText) -> str:
     url = given.text.rstrip("/")
     if re.search(r"[@?#]", url):  # `refuse` would print it
         raise UsageError(f"{given.source}: a URL must not have credentials or a query; use the store's variables")

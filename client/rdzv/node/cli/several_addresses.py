@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import ipaddress
 
-from rdzv.node.cli.arguments import Given
+from rdzv.node.cli.arguments import GivenText
 from rendezvousd.common.addresses import format_endpoint
 
 CURE = "give one address, or the name of the host"
 
 
-def one_address(given: Given, notes: list[str], *, has_port: bool) -> Given:
+def one_address(given: GivenText, notes: list[str], *, has_port: bool) -> GivenText:
     """Return the option with the only one of its addresses that other hosts can use. The choice depends on the text
     alone, so all nodes make the same one. Raises UsageError if there is a doubt."""
     if len(given.text.split()) < 2:
@@ -27,7 +27,7 @@ def one_address(given: Given, notes: list[str], *, has_port: bool) -> Given:
     text = format_endpoint(str(usable[0]), int(port)) if port else str(usable[0])
     if len(found) > 1:
         notes.append(f"{given.source} has {len(found)} addresses: using {text}")
-    return Given(text, given.source)
+    return GivenText(text, given.source)
 
 
 def addresses(text: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:

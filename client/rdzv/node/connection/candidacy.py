@@ -23,7 +23,7 @@ class Role(enum.Enum):
     RUNNING = "running"  # it campaigns or leads
 
 
-class Sight(Struct, frozen=True, kw_only=True):
+class LeaderSighting(Struct, frozen=True, kw_only=True):
     """What a node knows of the leader. Instants are seconds of the node's clock."""
 
     host: str = ""  # the node of the last daemon that has answered; empty: none has
@@ -44,7 +44,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
     draw: float  # random, from 0 to 1
 
 
-def role(node: Candidate, sight: Sight, present: Role) -> Role:
+def role(node: Candidate, sight: LeaderSighting, present: Role) -> Role:
     """Return what the daemon of this node has to be now.
 
     Rule "Few candidates": Three successors start a daemon when the leader is lost. Other nodes do so later, in growing
@@ -69,7 +69,7 @@ def role(node: Candidate, sight: Sight, present: Role) -> Role:
     return Role.RUNNING if sight.looked_at >= _due_at(node, sight, sight.away_since) else present
 
 
-def _due_at(node: Candidate, sight: Sight, away_since: float) -> float:
+def _due_at(node: Candidate, sight: LeaderSighting, away_since: float) -> float:
     """Return from when a node that is no successor starts a daemon."""
     place = AT_ONCE + node.draw * sight.nodes if sight.host else node.draw * node.max_nodes
     if place <= AT_ONCE and not sight.host and sight.alive_at is None:

@@ -108,7 +108,7 @@ _verdict_fields = _shared(RoundVerdict, pb.Verdict, without=("resume",))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class LauncherIdentity:
     """The identity and options of this launcher: the constant part of every message."""
 
     run_id: str
@@ -121,7 +121,7 @@ class Identity:
     has_guessed_endpoint: bool = False
 
 
-def identity(options: NodeOptions, node_uid: str) -> Identity:
+def identity(options: NodeOptions, node_uid: str) -> LauncherIdentity:
     """Return the identity of a node with these options. Both launchers call this once, before they connect."""
     conf = options.rdzv_conf
     spec = pb.Spec(
@@ -149,7 +149,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         options=_needs_daemon(options),
         command=None if options.command is None else pb.Command(**asdict(options.command)),
     )
-    return Identity(
+    return LauncherIdentity(
         run_id=options.run_id,
         node_uid=node_uid,
         node_name=options.node_name,
@@ -161,7 +161,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
     )
 
 
-def with_own_run_id(identity: Identity) -> Identity:
+def with_own_run_id(identity: LauncherIdentity) -> LauncherIdentity:
     """Return the identity of a launcher whose first run id belongs to another command."""
     spec = pb.Spec()
     spec.CopyFrom(identity.spec)
@@ -195,7 +195,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
 
 
 def node_state(
-    identity: Identity, report: NodeReport, *, address: str, age_ms: Callable[[Failure], int]
+    identity: LauncherIdentity, report: NodeReport, *, address: str, age_ms: Callable[[Failure], int]
 ) -> pb.NodeReport:
     """Return a NodeReport message without `stream_no`, `seq` and the fields that only the first message of a stream
     has.

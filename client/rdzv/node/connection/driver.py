@@ -27,7 +27,7 @@ from rdzv.node.agent import facts, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.agent.console import trace
 from rdzv.node.agent.model import NodeReport
-from rdzv.node.processes.ports import StoreError
+from rdzv.node.processes.ports import StoreOpenError
 from rendezvousd.common import aio
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.clock import boottime
@@ -249,7 +249,7 @@ class NodeDriver(ABC):
             address = self._store_address
             try:
                 port = await self._serve_store(offer_id, address)
-            except StoreError as error:
+            except StoreOpenError as error:
                 self._apply(facts.StoreFailed(offer_id=offer_id, text=str(error)))
             else:
                 mover_port = self._mover_port(address)

@@ -16,7 +16,7 @@ from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node import messages
 from rdzv.node.agent.model import DesiredState
-from rdzv.node.connection.candidacy import Sight
+from rdzv.node.connection.candidacy import LeaderSighting
 from rendezvousd.common import aio
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, job_tag
 
@@ -52,7 +52,7 @@ class LeaderWatch:
         self._wanted = asyncio.Event()  # no daemon answers
         self._wanted.set()
         self._moved = asyncio.Event()  # it is replaced after each use
-        self.sight = Sight()
+        self.sight = LeaderSighting()
         self.on_sight: Callable[[], None] = lambda: None
         self.may_host = False  # this node can start a daemon
         self.is_candidate = False  # a daemon of this node campaigns
@@ -63,7 +63,9 @@ class LeaderWatch:
         self._unreached_since = None
         if desired_state.hosted_by:  # a refusal has no word of the job
             self._served, self._nodes = desired_state, max(1, desired_state.watermark.group_size or self._nodes)
-            self._see(Sight(host=desired_state.hosted_by, successors=desired_state.successors, nodes=self._nodes))
+            self._see(
+                LeaderSighting(host=desired_state.hosted_by, successors=desired_state.successors, nodes=self._nodes)
+            )
 
     def lost(self, text: str = "", *, connected: bool = True) -> str:
         """Note that a stream has ended, or an attempt has failed. Return `text` with what is wrong with the arbiter, or
@@ -178,7 +180,7 @@ class LeaderWatch:
         if served is not None and hint.job == job_tag(served.job_uid) and hint.round > served.watermark.round:
             self._on_later_round(hint.round)
 
-    def _see(self, sight: Sight) -> None:
+    def _see(self, sight: LeaderSighting) -> None:
         if sight != self.sight:
             self.sight = sight
             self.on_sight()

@@ -35,7 +35,7 @@ from rdzv.node.agent.membership.lease import SentHeartbeats
 from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Startup
 from rdzv.node.agent.urgency import victim_wait_s
 from rdzv.node.connection import convert
-from rdzv.node.connection.convert import Identity
+from rdzv.node.connection.convert import LauncherIdentity
 from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
@@ -118,7 +118,7 @@ class Session:
     def __init__(
         self,
         endpoints: Sequence[Endpoint],
-        identity: Identity,
+        identity: LauncherIdentity,
         report: NodeReport,
         *,
         began_at: float,

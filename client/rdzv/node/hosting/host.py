@@ -8,10 +8,10 @@ from typing import Protocol
 from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.hosting.hosting import DaemonHost, HostPlan
 from rdzv.node.hosting.moving import Meeting, MovingHost
-from rdzv.node.hosting.own_daemon import Start
+from rdzv.node.hosting.own_daemon import StartDaemon
 
 
-class Host(Protocol):
+class HostingPolicy(Protocol):
     """Starts and ends the daemon of this node. The launcher and the torchrun backend run it beside their session."""
 
     @property
@@ -23,7 +23,7 @@ class Host(Protocol):
         """Return whether the job depends on a daemon that runs on this node."""
 
     async def run(self) -> None:
-        """Host the daemon whenever this node has to, until cancelled. Raises CannotHost."""
+        """Host the daemon whenever this node has to, until cancelled. Raises HostingError."""
 
     def served_by(self, node_name: str) -> None:
         """Note which node hosts the daemon that has just replied; empty: it is a standing daemon."""
@@ -39,12 +39,12 @@ def make_host(
     plan: HostPlan | None,
     meeting: Meeting | None,
     watch: LeaderWatch | None,
-    start: Start,
+    start: StartDaemon,
     *,
     log: Callable[[str], None],
     news: Callable[[str], None],
     serves: Callable[[], None],
-) -> Host | None:
+) -> HostingPolicy | None:
     """Return the host for a daemon at a fixed endpoint (`plan`), or for one that moves (`meeting` and its `watch`).
     None: this node never hosts. `log` is called with each line of the daemon's log, `news` with lines for users, and
     `serves` when a daemon at the fixed endpoint serves."""

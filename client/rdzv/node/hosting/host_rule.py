@@ -31,7 +31,7 @@ LOOK_MAX_S = 30.0  # a name server may be slow, and several addresses may not re
 ALL_ADDRESSES = "::"
 
 
-class CannotHost(Exception):
+class HostingError(Exception):
     """This node should host the daemon and cannot. The text is for users."""
 
 
@@ -58,7 +58,7 @@ class _Name:
 
 async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | None:
     """Return the addresses to listen on, once this node has to host the daemon, because connections were refused for
-    `refused_s`. Empty: a daemon answers. None: this node is not the host. Raises CannotHost.
+    `refused_s`. Empty: a daemon answers. None: this node is not the host. Raises HostingError.
 
     Rule "Host": A launcher starts a daemon only if connections to the endpoint were refused for a second, and joins
     through the endpoint like any other node. Silence never makes a host. If another daemon serves the node, its own one
@@ -87,9 +87,9 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
         if name is not None and found is not Listener.SILENT and loop.time() >= since[found] + refused_s:
             if found is not Listener.NONE:
                 problem = await find_tls_problem(rule.endpoints[0]) if found is Listener.OTHER else ""
-                raise CannotHost(problem or _taken(rule.endpoints[0], found))
+                raise HostingError(problem or _taken(rule.endpoints[0], found))
             if name.ours and name.others and rule.node_rank is None and rule.when == "auto":
-                raise CannotHost(_unclear(rule.endpoints[0], name))
+                raise HostingError(_unclear(rule.endpoints[0], name))
             return (*_where(rule, name), *await _second(rule))
         await asyncio.sleep(LOOK_S)
 

@@ -13,8 +13,8 @@ from rdzv.net import credentials
 from rdzv.net.endpoints import is_loopback
 from rdzv.node import messages
 from rdzv.node.cli.command import Command
-from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host, may_have_moved
-from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start
+from rdzv.node.hosting.host_rule import ALL_ADDRESSES, HostingError, HostRule, find_host, may_have_moved
+from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, StartDaemon
 from rendezvousd.common.manual import page_path
 
 SERVER_CERT = "RENDEZVOUSD_TLS_CERT"  # the daemon's --tls-cert
@@ -50,7 +50,7 @@ class DaemonHost:
     def __init__(
         self,
         plan: HostPlan,
-        start: Start,
+        start: StartDaemon,
         *,
         log: Callable[[str], None],
         news: Callable[[str], None],
@@ -80,7 +80,7 @@ class DaemonHost:
                     self._own = own
                 except NotServing as error:  # or another launcher on this host was faster
                     if failed:
-                        raise CannotHost(f"cannot host the rendezvous at {rule.endpoints[0]}: {error}") from None
+                        raise HostingError(f"cannot host the rendezvous at {rule.endpoints[0]}: {error}") from None
                     failed = True
                     continue
                 finally:

@@ -14,7 +14,7 @@ from rdzv.net.arbiters import Arbiter, Etcd, Folder
 from rdzv.net.endpoints import is_loopback
 from rdzv.net.interfaces import host_address
 from rdzv.node.cli.node_options import NodeOptions
-from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.hosting import SERVER_CERT, SERVER_KEY, lacks_certificate
 from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import NotServing
@@ -26,7 +26,7 @@ LOOPBACK = "127.0.0.1"
 
 def meet(options: NodeOptions, environ: MutableMapping[str, str] | None = None) -> Meeting:
     """Check the arbiter's files. With a folder, make the job's tree, and use its secret unless there is a token.
-    Blocks. Raises CannotHost, or NotServing if the same command may work later."""
+    Blocks. Raises HostingError, or NotServing if the same command may work later."""
     environ = os.environ if environ is None else environ
     arbiter, conf, may_host = options.arbiter, options.rdzv_conf, options.host_daemon != "never"
     assert arbiter is not None
@@ -41,12 +41,12 @@ def meet(options: NodeOptions, environ: MutableMapping[str, str] | None = None) 
                 warnings.append(folder_repair.describe(tree, added))
             tree_id = _enter(arbiter.path, options.run_id, environ, warnings.append)
         except folder_tree.FolderError as error:
-            raise (NotServing if error.is_passing else CannotHost)(str(error)) from None
+            raise (NotServing if error.is_passing else HostingError)(str(error)) from None
     else:
         ttl_s = max(ETCD_TTL_S, math.ceil(conf.leader_ttl_s or 0))
         for key, path in arbiter.access.items():
             if key != "user" and not os.access(path, os.R_OK):
-                raise CannotHost(f"{key} of etcd, {path}: no such file, or it cannot be read")
+                raise HostingError(f"{key} of etcd, {path}: no such file, or it cannot be read")
     address = _address(arbiter, options.local_addr)
     return Meeting(
         arbiter=arbiter,
@@ -91,7 +91,7 @@ def _address(arbiter: Arbiter, given: str | None) -> str:
 
 
 def _certified_name(address: str, environ: Mapping[str, str]) -> str:
-    """Return a name of this host that the certificate of its daemon has. Raises CannotHost."""
+    """Return a name of this host that the certificate of its daemon has. Raises HostingError."""
     from rendezvousd.common.tls_files import is_valid_for  # most clusters use no TLS
 
     cert, key = environ[SERVER_CERT], environ.get(SERVER_KEY, "")
@@ -104,7 +104,7 @@ def _certified_name(address: str, environ: Mapping[str, str]) -> str:
             log_swallowed()
             return address  # the daemon reports what is wrong with the files
         tried[name] = None
-    raise CannotHost(
+    raise HostingError(
         f"the certificate in {SERVER_CERT}={cert} has no name of this host ({', '.join(tried)}): "
         "add one to it, or give one of its names with --local-addr"
     )

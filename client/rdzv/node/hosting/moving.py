@@ -18,9 +18,9 @@ from rdzv.net.run_blocking import run_blocking, run_slow
 from rdzv.node import messages
 from rdzv.node.connection.candidacy import Candidate, Role, role
 from rdzv.node.connection.leader_watch import LeaderWatch
-from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost
+from rdzv.node.hosting.host_rule import ALL_ADDRESSES, HostingError
 from rdzv.node.hosting.hosting import START_S
-from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start
+from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, StartDaemon
 from rendezvousd.common import folder_tree
 from rendezvousd.common.hints import etcd_prefix
 from rendezvousd.common.manual import page_path
@@ -65,7 +65,7 @@ class MovingHost:
         self,
         meeting: Meeting,
         watch: LeaderWatch,
-        start: Start,
+        start: StartDaemon,
         *,
         log: Callable[[str], None],
         news: Callable[[str], None],
@@ -93,7 +93,7 @@ class MovingHost:
         """Do nothing, because the watch has this news too."""
 
     async def run(self) -> None:
-        """Keep the daemon of this node in its role, until cancelled. Raises CannotHost."""
+        """Keep the daemon of this node in its role, until cancelled. Raises HostingError."""
         self._running = asyncio.current_task()
         checking = asyncio.ensure_future(self._check_folder())
         try:
@@ -173,7 +173,7 @@ class MovingHost:
         self._failures += 1
         arbiter, is_new = self._meeting.arbiter, not self._watch.sight.host
         if is_new and self._failures >= FAILURES_MAX:
-            raise CannotHost(f"cannot host the rendezvous at {arbiter}: {why}")
+            raise HostingError(f"cannot host the rendezvous at {arbiter}: {why}")
         if self._failures == FAILURES_MAX:
             self._news(f"cannot host the rendezvous at {arbiter}: {why}")
         if is_new and isinstance(arbiter, Folder):  # another job may just have removed the tree of an ended one

@@ -24,9 +24,9 @@ CLOSED = ("--token-file=", "--tls-cert=", "--tls-key=", "--tls-client-ca=")
 SHOWN = ("warning", "error", "critical")  # levels that users see
 
 # Returns the command, given the numbers that the descriptors for its address and for its end have in the daemon.
-Command: TypeAlias = Callable[[int, int], list[str]]
+DaemonCommand: TypeAlias = Callable[[int, int], list[str]]
 # Starts the daemon, with this descriptor as its stderr, and passes the other two. Raises NotServing.
-Start: TypeAlias = Callable[[Command, int, tuple[int, int]], Awaitable[None]]
+StartDaemon: TypeAlias = Callable[[DaemonCommand, int, tuple[int, int]], Awaitable[None]]
 # The daemon must not import a file in the working directory that has the name of a module. Python 3.10 has no -P.
 _MAIN = "import sys; sys.path[:] = filter(None, sys.path); import rendezvousd.__main__"
 _DAEMON = ("-P", "-m", "rendezvousd") if sys.version_info >= (3, 11) else ("-c", _MAIN)
@@ -41,7 +41,7 @@ class OwnDaemon:
 
     def __init__(
         self,
-        start: Start,
+        start: StartDaemon,
         listen: Sequence[Endpoint],
         options: Sequence[str],
         log: Callable[[str], None],

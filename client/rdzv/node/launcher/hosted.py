@@ -11,11 +11,11 @@ from rdzv.net.arbiters import format_place
 from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent import facts
 from rdzv.node.hosting.daemon_log import DaemonLog
-from rdzv.node.hosting.host import Host, make_host
+from rdzv.node.hosting.host import HostingPolicy, make_host
 from rdzv.node.hosting.host_plan import host_plan
-from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.moving import Meeting, watch_leader
-from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
+from rdzv.node.hosting.own_daemon import DaemonCommand, NotServing, OwnDaemon, alone
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.processes import supervisor as processes
 from rdzv.node.processes.spawner_process import SpawnError
@@ -102,16 +102,16 @@ class HostedDaemon:
         if self._node.has_started():
             self._node.session().retry()
 
-    async def _start_process(self, command: Command, stderr: int, pass_fds: tuple[int, int]) -> None:
+    async def _start_process(self, command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
         await self._supervisor.stop_helper(OWN_DAEMON)  # its end may not be known yet
         try:
             await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), os.environ, pass_fds, stderr=stderr)
         except SpawnError as error:
             raise NotServing(str(error)) from error
 
-    async def _run(self, host: Host) -> None:
+    async def _run(self, host: HostingPolicy) -> None:
         self._log.open()
         try:
             await host.run()
-        except CannotHost as error:
+        except HostingError as error:
             self._node.apply_soon(facts.CannotHost(text=str(error)))

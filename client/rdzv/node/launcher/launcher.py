@@ -32,14 +32,15 @@ from rdzv.node.launcher.commands import WorkerCommands
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
 from rdzv.node.launcher.parts import Parts
-from rdzv.node.launcher.report.reporter import Reporter
+from rdzv.node.launcher.report.reporter import ReportWriter
 from rdzv.node.launcher.script_watch import OFFER_S
 from rdzv.node.launcher.signals import Signals
 from rdzv.node.launcher.watch.set_up import watch_set_up
 from rdzv.node.launcher.worker_ends import WorkerEnds
 from rdzv.node.output.console import Console
 from rdzv.node.processes import facts as process_facts
-from rdzv.node.processes.ports import StoreError
+from rdzv.node.processes import interpreter
+from rdzv.node.processes.ports import StoreOpenError
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import CHECKPOINT, Sigterm
@@ -96,11 +97,12 @@ class Launcher(NodeDriver):
             inform=self._inform,
         )
         hosted = HostedDaemon(node, meeting, self._left_out)
-        self._parts = Parts(node, hosted, began_at, never_replaced=self._never_replaced)
+        serves_stores = not options.service and interpreter.has_torch(options, environ)
+        self._parts = Parts(node, hosted, began_at, serves_stores=serves_stores, never_replaced=self._never_replaced)
         self._signals = Signals(node, self._parts)
         self._ends = WorkerEnds(node, self._parts)
         self._commands = WorkerCommands(node, hosted)
-        self._reporter = Reporter(options, self._environ, argv, began_at)
+        self._reporter = ReportWriter(options, self._environ, argv, began_at)
         self._processing = asyncio.Lock()
         self._is_urgent = False  # the grace of the present stop is over
 
@@ -311,7 +313,7 @@ class Launcher(NodeDriver):
             try:
                 await self._parts.stores.start(self._parts.supervisor)
             except SpawnError as error:
-                raise StoreError(str(error)) from error
+                raise StoreOpenError(str(error)) from error
             return await self._parts.stores.open(offer_id, ports, address)
 
     async def _close_store(self, offer_id: str) -> None:
@@ -338,7 +340,7 @@ class Launcher(NodeDriver):
                 self._parts.service.begin_round(seat, self._parts.supervisor, self._parts.logs.last_lines)
             except MacroError as error:
                 self._apply(facts.SpawnFailed(round_uid=seat.round_uid, local_rank=0, text=str(error), kind=MISTAKE))
-            except process_facts.SpawnFailed as failed:
+            except process_facts.WorkerSpawnError as failed:
                 fact = facts.SpawnFailed(round_uid=seat.round_uid, local_rank=failed.local_rank, text=failed.text)
                 self._apply(fact)
             except (OSError, ValueError) as error:
@@ -359,8 +361,8 @@ class Launcher(NodeDriver):
                 if commands is None or self._agent.inprocess.set_up.is_stopping or self._exit.done():
                     return
                 await self._parts.supervisor.spawn(uid, commands, order.survivors)
-            except (process_facts.SpawnFailed, OSError, ValueError) as error:
-                why = error.text if isinstance(error, process_facts.SpawnFailed) else messages.problem(error)
+            except (process_facts.WorkerSpawnError, OSError, ValueError) as error:
+                why = error.text if isinstance(error, process_facts.WorkerSpawnError) else messages.problem(error)
                 self._apply(facts.SpawnFailed(round_uid=uid, local_rank=-1, text=f"cannot start a worker: {why}"))
             finally:
                 workers.started()

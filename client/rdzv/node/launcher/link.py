@@ -14,7 +14,7 @@ from rdzv.node.agent.state import Agent
 from rendezvousd.common import aio
 
 
-class Link:
+class MemberLink:
     """The words are those of `JobWork.link` in rendezvous.proto."""
 
     def __init__(

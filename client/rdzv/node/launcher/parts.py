@@ -38,7 +38,7 @@ from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.hosted import HostedDaemon
-from rdzv.node.launcher.link import Link
+from rdzv.node.launcher.link import MemberLink
 from rdzv.node.launcher.loopback_watch import LoopbackWatch
 from rdzv.node.launcher.notices import NOTICE_S
 from rdzv.node.launcher.own_address import given_address, take_master_port
@@ -48,7 +48,7 @@ from rdzv.node.launcher.service_watch import ServiceWatch
 from rdzv.node.launcher.start_checks import StartChecks
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.surroundings import Surroundings
-from rdzv.node.launcher.survey import Survey
+from rdzv.node.launcher.survey import NodeSurvey
 from rdzv.node.launcher.train_job import report_progress
 from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.leaks import watch_leaks
@@ -98,22 +98,22 @@ class Parts:
     watcher: WorkerWatcher
     evidence: EvidenceCollector
 
-    def __init__(self, node: NodeContext, hosted: HostedDaemon, began_at: float, *, never_replaced: bool) -> None:
-        """`began_at`: when the launcher was started. `never_replaced`: as in the agent's Config."""
+    def __init__(
+        self, node: NodeContext, hosted: HostedDaemon, began_at: float, *, serves_stores: bool, never_replaced: bool
+    ) -> None:
+        """`began_at`: when the launcher was started. The flags are those of the agent's Config."""
         options, environ, tasks = node.options, node.environ, node.tasks
         self._node, self._began_at, self._never_replaced = node, began_at, never_replaced
         self.hosted = hosted
         self.loopback = LoopbackWatch(node, hosted)
         self._timers = file_timer.timers(environ, node.warn)
         self.stores: StoreServer | FreePorts = (
-            StoreServer(fork=options.start_method == "zygote")
-            if not options.service and interpreter.has_torch(options, environ)
-            else FreePorts()
+            StoreServer(fork=options.start_method == "zygote") if serves_stores else FreePorts()
         )
         self.startup = StartupWatch(node.apply_soon, node.warn)
-        self.link = Link(tasks, lambda: node.agent() if node.has_started() else None, node.apply)
+        self.link = MemberLink(tasks, lambda: node.agent() if node.has_started() else None, node.apply)
         self.script = ScriptWatch(options, tasks, node.apply_soon)
-        self.survey = Survey(options, environ, tasks, node.apply_soon, node.warn, self.link.answer)
+        self.survey = NodeSurvey(options, environ, tasks, node.apply_soon, node.warn, self.link.answer)
         self.checks = StartChecks(options, environ, tasks, node.agent, node.apply, node.warn)
         self.cpu_wait = CpuWait()
         self._note = NoteFile()

@@ -13,7 +13,7 @@ from rdzv.compat import debug_log
 from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
-from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport, WorkerImports, ZygoteEnded
+from rdzv.node.processes.facts import Learning, PreloadRefused, SlowImport, WorkerImported, ZygoteEnded
 from rendezvousd.common.model import Resumed, WaitReason
 
 if TYPE_CHECKING:
@@ -51,13 +51,13 @@ class StartupWatch:
         self._waits_since: float | None = None
         self._reads_source = self._has_fallen_back = self._has_compile_cache = False
 
-    def add(self, fact: Learning | WorkerImports | ZygoteEnded | NotPreloaded | SlowImport) -> None:
+    def add(self, fact: Learning | WorkerImported | ZygoteEnded | PreloadRefused | SlowImport) -> None:
         if isinstance(fact, ZygoteEnded):
             if not fact.missing:
                 self._warn(messages.no_zygote(fact.text))
         elif isinstance(fact, SlowImport) and self._round is None:  # no worker waits on a node without a seat
             debug_log.detail(f"import {fact.name} is slow")
-        elif isinstance(fact, NotPreloaded | SlowImport):
+        elif isinstance(fact, PreloadRefused | SlowImport):
             self._warn(messages.preload(fact))
         elif isinstance(fact, Learning):
             self._learning = fact

@@ -55,7 +55,7 @@ async def check(own: Paths, peer: Paths, exchange: Exchange = exchange) -> str:
     return next(filter(None, texts), paths.mixed_families(own, peer))
 
 
-class Survey:
+class NodeSurvey:
     """The launcher has one. All calls belong to its event loop."""
 
     def __init__(

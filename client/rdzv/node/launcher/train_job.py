@@ -49,7 +49,7 @@ async def report_progress(
     """Report until cancelled, and then that the job has succeeded, if it has. No error has an effect on the job."""
     if not environ.get(URL):
         return
-    reporter = Reporter(environ, warn)
+    reporter = TrainJobReporter(environ, warn)
     try:
         while True:
             await asyncio.sleep(LOOK_S)
@@ -62,13 +62,13 @@ async def report_progress(
             await reporter.report_success(group)
 
 
-class Reporter:
+class TrainJobReporter:
     """Sends what has changed, at most every EVERY_S."""
 
     def __init__(self, environ: Mapping[str, str], warn: Callable[[str], None]) -> None:
         self._environ = environ
         self._warn = warn
-        self._pace = Pace()
+        self._pace = StepRate()
         self._last: Progress | None = None
         self._sent: dict[str, Any] | None = None
         self._next_at = 0.0
@@ -105,7 +105,7 @@ class Reporter:
 
 
 @dataclass
-class Pace:
+class StepRate:
     """How fast the steps of this round have been made, with all checkpoints and evaluations."""
 
     round_uid: str = ""

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-from rdzv.node.processes.link import Link
+from rdzv.node.processes.link import ProcessSocket
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -21,7 +21,7 @@ class WorkerLinks:
     def __init__(self, variable: str, on_gone: Callable[[int], None] = lambda _: None) -> None:
         """A worker finds its socket by `variable`. `on_gone` gets the local rank of a worker that has closed it."""
         self._variable, self._on_gone = variable, on_gone
-        self._links: dict[int, Link] = {}
+        self._links: dict[int, ProcessSocket] = {}
         self._theirs: list[socket.socket] = []
 
     def connect(
@@ -43,7 +43,7 @@ class WorkerLinks:
                 del self._links[local_rank]
                 self._on_gone(local_rank)
 
-        link = self._links[local_rank] = Link(sock, on_body, on_gone)
+        link = self._links[local_rank] = ProcessSocket(sock, on_body, on_gone)
 
     def connected(self) -> None:
         """Close the workers' ends, after the start or its failure."""

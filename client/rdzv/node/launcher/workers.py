@@ -49,8 +49,8 @@ from rdzv.node.output.failure_report import (
     shortened,
 )
 from rdzv.node.output.relay import Stream, columns_variable
-from rdzv.node.output.stdio import Files, Stdio
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.stdio import RoundFiles, Stdio
+from rdzv.node.output.writer import StreamWriter
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent, other_release
 from rdzv.node.processes.scratch import Scratch, location
@@ -82,7 +82,7 @@ class Workers:
         self,
         options: Options,
         environ: Mapping[str, str],
-        stderr: Writer,
+        stderr: StreamWriter,
         warn: Callable[[str], None],
         survivors: Survivors,
         rescues: Rescues,
@@ -115,7 +115,7 @@ class Workers:
         self._scratch: asyncio.Task[Scratch] | None = asyncio.create_task(run_blocking(Scratch, within_s=None))
         self._token_file: WorkerTokenFile | None = None
         self._following: asyncio.Task[None] | None = None
-        self._preparing: asyncio.Future[Files] | None = None
+        self._preparing: asyncio.Future[RoundFiles] | None = None
         self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
         self._interfaces = interfaces
         self._before_round = before_round
@@ -218,7 +218,7 @@ class Workers:
         """Keep the stacks of a worker that hangs, if there is a log directory. Any thread may call this."""
         self.stdio.save_stack(local_rank, text)
 
-    async def _files(self, seat: model.Assignment, address: str) -> Files | None:
+    async def _files(self, seat: model.Assignment, address: str) -> RoundFiles | None:
         """Choose the interfaces of a round, and create its files. Return None after `withdraw`. Raises OSError."""
         preparing = self._preparing = asyncio.ensure_future(self._make_files(seat, address))
         try:
@@ -227,7 +227,7 @@ class Workers:
         finally:
             preparing.cancel()
 
-    async def _make_files(self, seat: model.Assignment, address: str) -> Files:
+    async def _make_files(self, seat: model.Assignment, address: str) -> RoundFiles:
         if release := await run_blocking(partial(other_release, self._options, self._environ), within_s=None):
             raise MixedReleasesError(messages.replaced(release))
         self._interface_variables = await self._interfaces(address) if seat.has_peers else {}

@@ -20,7 +20,7 @@ from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output import marks
 from rdzv.node.output.failure_report import crash_stack
 from rdzv.node.output.wait import CLOCK_S, Wait, substance
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.writer import StreamWriter
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.text import exception_at, headline, one_line
 
@@ -77,7 +77,7 @@ class Console:
     def __init__(
         self,
         name: str,
-        writer: Writer,
+        writer: StreamWriter,
         *,
         log_time: bool = False,
         terminal: Callable[[], Terminal] | None = None,
@@ -187,7 +187,7 @@ class Console:
                     self._put(f"  {line}", quoted=True, about=_DETAIL)
 
     def close(self) -> None:
-        """See Writer.close."""
+        """See StreamWriter.close."""
         self.writer.close()
 
     def _print_wait(self, wait: Wait, now: float) -> None:

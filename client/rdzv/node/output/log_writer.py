@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rdzv.node.processes.scribe_process import Reply, ScribeProcess
+from rdzv.node.processes.scribe_process import ScribeProcess, ScribeReply
 
 PENDING_MAX = 64 << 20  # bytes in the queue, of all files
 WRITE_MAX = 1 << 20  # bytes of one write
@@ -153,7 +153,7 @@ class LogWriter:
         self._settle(file, data, self._scribe.write(request, data))
         return True
 
-    def _settle(self, file: LogFile, data: bytes, reply: Reply) -> None:
+    def _settle(self, file: LogFile, data: bytes, reply: ScribeReply) -> None:
         """Remove a piece from the queue after its write."""
         with self._changed:
             if self._is_closed:

@@ -28,8 +28,8 @@ from rdzv.node.output.canvas import ends_in_sequence, redraws
 from rdzv.node.output.folding import Folding
 from rdzv.node.output.line_prefixer import LinePrefixer
 from rdzv.node.output.log_writer import LogFile
-from rdzv.node.output.tail import Tail
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.tail import StreamTail
+from rdzv.node.output.writer import StreamWriter
 
 READ_MAX = 256 << 10  # bytes of one read
 # Pause between two rounds of reading, so that fast output arrives in large pieces. 100,000 lines a second then need a
@@ -60,14 +60,14 @@ class Passthrough:
     def __init__(self) -> None:
         self._skipping = False  # dropping the rest of a line whose beginning was dropped
 
-    def show(self, chunk: bytes, writer: Writer) -> None:
+    def show(self, chunk: bytes, writer: StreamWriter) -> None:
         if self._skipping:
             chunk = chunk[chunk.find(b"\n") + 1 :] if b"\n" in chunk else b""
         if chunk:
             self._skipping = not writer.put(chunk, self) and not chunk.endswith(b"\n")
 
 
-class Copy:
+class FilteredCopy:
     """A file for the lines that contain one of some texts. All workers' streams share it."""
 
     def __init__(self, file: LogFile, texts: Iterable[str]) -> None:
@@ -93,10 +93,10 @@ class Stream:
         self,
         fd: int,
         *,
-        writer: Writer | None,
+        writer: StreamWriter | None,
         prefix: bytes | None = None,
         log: LogFile | None = None,
-        copy: Copy | None = None,
+        copy: FilteredCopy | None = None,
         terminal: int | None = None,
         folding: Folding | None = None,
         keeps_tail: bool = True,
@@ -104,7 +104,7 @@ class Stream:
         self.fd = fd
         self.on_output: Callable[[bytes], None] | None = None  # set it before the relay has the stream
         self.log = log
-        self.tail = Tail()
+        self.tail = StreamTail()
         self._keeps_tail = keeps_tail
         self.ended = False
         self._writer = writer

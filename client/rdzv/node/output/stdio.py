@@ -34,9 +34,9 @@ from rdzv.node.output.kept_lines import OutputMemory
 from rdzv.node.output.log_files import ERR, NAMES, OUT, LogDir, streams_of
 from rdzv.node.output.log_writer import LogFile
 from rdzv.node.output.logs_specs import LogsPlugin
-from rdzv.node.output.relay import Copy, Relay, Stream, channel, copy_size, pipe
-from rdzv.node.output.tail import Tail
-from rdzv.node.output.writer import Writer, same_file
+from rdzv.node.output.relay import FilteredCopy, Relay, Stream, channel, copy_size, pipe
+from rdzv.node.output.tail import StreamTail
+from rdzv.node.output.writer import StreamWriter, same_file
 from rdzv.node.processes.scratch import location
 
 PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
@@ -71,7 +71,7 @@ def routings(options: Options, first_rank: int) -> dict[Key, StreamRouting]:
 
 
 @dataclass(slots=True)
-class Files:
+class RoundFiles:
     """The paths of the files of a round."""
 
     plan: dict[Key, StreamRouting]
@@ -87,7 +87,7 @@ class Stdio:
         self,
         options: Options,
         environ: Mapping[str, str],
-        stderr: Writer,
+        stderr: StreamWriter,
         warn: Callable[[str], None],
         on_output: Callable[[int, int, bytes], None] | None = None,
     ) -> None:
@@ -99,7 +99,7 @@ class Stdio:
         self._host = options.node_name
         self._template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE) or None
         self._merged = same_file(1, 2)
-        stdout = stderr if self._merged else Writer(1, options.node_name, on_loss=self._lacks_output)
+        stdout = stderr if self._merged else StreamWriter(1, options.node_name, on_loss=self._lacks_output)
         self._writers = {OUT: stdout, ERR: stderr}
         mode = os.fstat(1).st_mode
         self._has_reader = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
@@ -107,7 +107,7 @@ class Stdio:
         self._relay = Relay()
         self._streams: dict[Key, Stream] = {}  # of this round
         self._folders: list[str] = []  # of this round's workers; empty: there is no log directory
-        self._copies: dict[int, Copy] = {}
+        self._copies: dict[int, FilteredCopy] = {}
         self._handed: list[int] = []  # the workers' ends
         self._kept: frozenset[int] = frozenset()  # local ranks whose workers go on after the last round
         logging = any(routing.logged for routing in routings(options, 0).values())
@@ -118,7 +118,7 @@ class Stdio:
 
     # ------------------------------------------------------------------------------------------------ a round begins
 
-    async def prepare(self, seat: Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
+    async def prepare(self, seat: Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> RoundFiles:
         """Choose the files of a round. `scratch`: the directory for error files if no log directory works; empty:
         there is none. `envs`: torchrun's variables by local rank, for a plug-in. Raises ValueError for a plug-in that
         fails."""
@@ -138,22 +138,22 @@ class Stdio:
             self.log_dir.expect_error_files({source: place for source, place in pairs if place})
         return files
 
-    def _as_torchrun(self, seat: Assignment, attempt: str, scratch: str) -> Files:
+    def _as_torchrun(self, seat: Assignment, attempt: str, scratch: str) -> RoundFiles:
         plan = routings(self._options, seat.first_rank)
         if not self._has_folders:
-            return Files(plan, [""] * seat.slots, {}, {})
+            return RoundFiles(plan, [""] * seat.slots, {}, {})
         directory = self.log_dir.attempt(attempt, os.path.dirname(scratch) or location())
         self._folders = [f"{directory}/{local_rank}" for local_rank in range(seat.slots)]
         for folder in self._folders:
             self.log_dir.create(f"{folder}/")
-        return Files(
+        return RoundFiles(
             plan,
             error_files=[f"{folder}/error.json" for folder in self._folders],
             logs={(rank, stream): f"{directory}/{rank}/{NAMES[stream]}.log" for rank, stream in plan},
             filtered={stream: f"{directory}/filtered_{name}.log" for stream, name in NAMES.items()},
         )
 
-    async def _of_plugin(self, envs: Mapping[int, dict[str, str]]) -> Files | None:
+    async def _of_plugin(self, envs: Mapping[int, dict[str, str]]) -> RoundFiles | None:
         """Return the files that the plug-in chooses. None: there is no plug-in, or its file system fails."""
         if self._plugin is None:
             return None
@@ -166,7 +166,7 @@ class Stdio:
             key: StreamRouting(shown=not path or key in placed.teed, logged=path not in ("", os.devnull))
             for key, path in placed.logs.items()
         }
-        return Files(plan, placed.error_files, placed.logs, placed.filtered)
+        return RoundFiles(plan, placed.error_files, placed.logs, placed.filtered)
 
     async def _mark_round(self, seat: Assignment) -> None:
         """Write a line to the log files of workers that go on in this round."""
@@ -177,7 +177,7 @@ class Stdio:
                 text = f"--- round {seat.round}: rank {rank} of {seat.world_size} goes on in this process ---\n"
                 stream.log.write(text.encode())
 
-    def open(self, seat: Assignment, files: Files) -> dict[int, tuple[int, int]]:
+    def open(self, seat: Assignment, files: RoundFiles) -> dict[int, tuple[int, int]]:
         """Return stdout and stderr of each worker to start, by local rank. They stay open until `handed_over`. Opens no
         file on disk. Raises OSError."""
         plan = files.plan
@@ -224,7 +224,7 @@ class Stdio:
         return any(writer.is_full for writer in self._writers.values())
 
     def hurry(self) -> None:
-        """See Writer.hurry."""
+        """See StreamWriter.hurry."""
         self._writers[OUT].hurry()
 
     @property
@@ -256,7 +256,7 @@ class Stdio:
         """Return the end of a worker's stderr. `raised`: an exception may have ended the worker. Await `caught_up`
         before."""
         stream = self._streams.get((local_rank, ERR))
-        tail = Tail() if stream is None else stream.tail
+        tail = StreamTail() if stream is None else stream.tail
         return tail.with_traceback() if raised else tail.last
 
     async def finish(self, keep: frozenset[int] = frozenset()) -> dict[int, Stream]:
@@ -289,7 +289,7 @@ class Stdio:
 
     # ------------------------------------------------------------------------------------------------ one stream
 
-    def _one(self, local_rank: int, stream: int, files: Files, prefix: bytes | None) -> int:
+    def _one(self, local_rank: int, stream: int, files: RoundFiles, prefix: bytes | None) -> int:
         """Return the worker's end of a stream."""
         routing = files.plan[local_rank, stream]
         # On a terminal, a worker would write colours into its log.
@@ -339,10 +339,10 @@ class Stdio:
             text = Template(self._template).safe_substitute(words, hostname=os.uname().nodename)
         return text.encode("utf-8", "backslashreplace")
 
-    def _make_copies(self, paths: Mapping[int, str]) -> dict[int, Copy]:
+    def _make_copies(self, paths: Mapping[int, str]) -> dict[int, FilteredCopy]:
         texts = {OUT: self._options.duplicate_stdout_filters, ERR: self._options.duplicate_stderr_filters}
         copies = {}
         for stream, wanted in texts.items():
             if paths.get(stream) and any(wanted):
-                copies[stream] = Copy(self.log_dir.create(paths[stream]), wanted)
+                copies[stream] = FilteredCopy(self.log_dir.create(paths[stream]), wanted)
         return copies

@@ -17,7 +17,7 @@ _MARK = TRACEBACK.encode()
 _MODULES = re.compile(rb"(?<=\nExtension modules: )[^\n]+")
 
 
-class Tail:
+class StreamTail:
     """`last` has the last TAIL_BYTES."""
 
     def __init__(self) -> None:

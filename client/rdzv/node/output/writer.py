@@ -29,7 +29,7 @@ TOO_SLOW = "its reader was too slow"
 ERASE_LINE = b"\r\x1b[K"
 
 
-class Writer:
+class StreamWriter:
     """Writes pieces of output in order. `close` must be called to write the last ones.
 
     Only the same source may continue an unfinished line. Before a piece of another source the line is ended, and its

@@ -13,7 +13,7 @@ class NotStarted(Exception):
 
 
 @dataclass(slots=True)
-class Batch:
+class SpawnedWorkers:
     """The workers of one `spawn`. Until all are started their exits are held back, because they are dropped if the
     start fails."""
 
@@ -34,7 +34,7 @@ class Child:
 class WorkerProcess(Child):
     round_uid: str
     local_rank: int
-    batch: Batch
+    batch: SpawnedWorkers
     is_adopted: bool = False  # it is no child of the spawner
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal as signals
 from typing import TYPE_CHECKING
 
-from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport
+from rdzv.node.processes.facts import Learning, PreloadRefused, SlowImport
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -21,13 +21,13 @@ def describe_exit(exit_code: int, signal: int) -> str:
         return f"signal {signal}"
 
 
-def about_import(body: Body) -> Learning | NotPreloaded | SlowImport:
+def about_import(body: Body) -> Learning | PreloadRefused | SlowImport:
     """Return the fact in the spawner's message about an import of the zygote."""
     if body["is"] == "learning":
         return Learning(state=body["state"], not_preloaded=tuple(map(tuple, body["not_preloaded"])))
     if body["is"] == "slow":
         return SlowImport(name=body["name"], after_s=body["after_s"], left_s=body["left_s"])
-    return NotPreloaded(text=body["text"] or f"import {body['name']}: {what_ended_it(body)}")
+    return PreloadRefused(text=body["text"] or f"import {body['name']}: {what_ended_it(body)}")
 
 
 def what_ended_it(body: Body) -> str:

@@ -108,7 +108,7 @@ class LeftBehind:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NotPreloaded:
+class PreloadRefused:
     """A module could not be preloaded. The zygote continues without it."""
 
     text: str
@@ -124,7 +124,7 @@ class SlowImport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerImports:
+class WorkerImported:
     """A forked worker that is starting has imported more."""
 
     round_uid: str
@@ -141,19 +141,19 @@ class Learning:
 
 
 ProcessFact: TypeAlias = (
-    WorkerImports
+    WorkerImported
     | Learning
     | WorkerExited
     | HelperEnded
     | SpawnerEnded
     | ZygoteEnded
-    | NotPreloaded
+    | PreloadRefused
     | SlowImport
     | LeftBehind
 )
 
 
-class SpawnFailed(Exception):
+class WorkerSpawnError(Exception):
     """A worker could not be started, so no worker of its round is alive. `text` is for users."""
 
     def __init__(self, local_rank: int, text: str) -> None:

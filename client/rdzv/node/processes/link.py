@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rdzv.bare.wire import Body
 
 
-class Link:
+class ProcessSocket:
     """Calls `on_body` for each message, and `on_gone` once if the other side closes the socket or dies, but not after
     `close`. Both run in the loop's thread."""
 

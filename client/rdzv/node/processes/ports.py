@@ -24,15 +24,15 @@ BACKLOG = 4096
 EPHEMERAL_TRIES = 64
 
 
-class StoreError(Exception):
+class StoreOpenError(Exception):
     """No bootstrap store can be opened. The text is for users."""
 
 
-class NoPort(StoreError):
+class NoPort(StoreOpenError):
     """No port is available. The text says which ports were tried and why they failed."""
 
 
-class Ports:
+class StorePorts:
     """The ports of one node. A used port is not taken again for QUIET_S."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class FreePorts:
     the program then opens its own store."""
 
     def __init__(self) -> None:
-        self._ports = Ports()
+        self._ports = StorePorts()
         self._kept: dict[str, socket.socket] = {}
         self._open: dict[str, int] = {}
         self._fixed = 0

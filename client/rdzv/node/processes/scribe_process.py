@@ -19,7 +19,7 @@ from rdzv.compat.swallowed import suppress
 SCRIBE_PIDS: set[int] = set()
 
 
-class Reply(NamedTuple):
+class ScribeReply(NamedTuple):
     written: int  # bytes
     error: str  # empty: none
 
@@ -31,7 +31,7 @@ class ScribeProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._is_killed = False
 
-    def write(self, request: Mapping[str, object], data: bytes) -> Reply:
+    def write(self, request: Mapping[str, object], data: bytes) -> ScribeReply:
         """Return the reply to a request. If the scribe has died, a new one gets the request."""
         message = json.dumps({**request, "size": len(data)}).encode() + b"\n" + data
         for _ in range(2):
@@ -40,15 +40,15 @@ class ScribeProcess:
             try:
                 process = self._process or self._start()
             except OSError as error:
-                return Reply(0, f"cannot start the process that writes them: {error.strerror}")
+                return ScribeReply(0, f"cannot start the process that writes them: {error.strerror}")
             assert process.stdin is not None
             assert process.stdout is not None
             with suppress(OSError, ValueError):
                 process.stdin.write(message)
                 process.stdin.flush()
-                return Reply(**json.loads(process.stdout.readline()))
+                return ScribeReply(**json.loads(process.stdout.readline()))
             self.close()
-        return Reply(0, "the process that writes them has died")
+        return ScribeReply(0, "the process that writes them has died")
 
     def close(self) -> None:
         """Return when the scribe has closed its files and has ended."""

@@ -22,7 +22,7 @@ from rdzv.bare.wire import INSTANT, LEASE_ENDED
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.processes.facts import SpawnerEnded
-from rdzv.node.processes.link import Link
+from rdzv.node.processes.link import ProcessSocket
 from rdzv.node.processes.scribe_process import SCRIBE_PIDS
 from rendezvousd.common import aio
 
@@ -83,7 +83,7 @@ class SpawnerProcess:
             raise
         finally:
             _close(lease_fd)
-        self.link = Link(sock, self._receive, self.kill)
+        self.link = ProcessSocket(sock, self._receive, self.kill)
         threading.Thread(target=self._watch, name="keeper", daemon=True).start()
 
     @property

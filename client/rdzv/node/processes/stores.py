@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from rdzv import bare
 from rdzv.node.processes.interpreter import workers_python
-from rdzv.node.processes.link import Link
-from rdzv.node.processes.ports import NoPort, Ports, StoreError
+from rdzv.node.processes.link import ProcessSocket
+from rdzv.node.processes.ports import NoPort, StoreOpenError, StorePorts
 from rdzv.node.processes.spawner_process import SpawnError
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rdzv.node.processes.supervisor import Supervisor
 
 
-class StoresUnavailable(StoreError):
+class StoresUnavailable(StoreOpenError):
     """The store server does not run. It must be started again."""
 
 
@@ -37,9 +37,9 @@ class StoreServer:
         """`fork`: the supervisor's zygote forks the server, if there is one, which saves the import of torch."""
         self._fork = fork
         self._whole = False  # the last server died: the next one imports all of torch
-        self._link: Link | None = None
+        self._link: ProcessSocket | None = None
         self._open: dict[str, int] = {}  # offer → port
-        self._ports = Ports()
+        self._ports = StorePorts()
         self._fixed: socket.socket | None = None
         self._ready = False
         self.problem = ""  # the server's last error
@@ -59,7 +59,7 @@ class StoreServer:
         except OSError as refused:
             raise SpawnError(f"cannot create a socket to the store server: {refused.strerror}") from refused
         with theirs:
-            link = self._link = Link(ours, self._receive, lambda: self._gone(link))
+            link = self._link = ProcessSocket(ours, self._receive, lambda: self._gone(link))
             try:
                 argv = [*_argv(), "whole"] if self._whole else _argv()
                 await supervisor.begin_helper(self.NAME, argv, _env(), [theirs.fileno()], fork=self._fork)
@@ -126,7 +126,7 @@ class StoreServer:
         else:
             self.problem, self.unusable = body["text"], not self._ready
 
-    def _gone(self, link: Link) -> None:
+    def _gone(self, link: ProcessSocket) -> None:
         if self._link is link:  # not for the end of an earlier server
             self._whole = True
             self._lose()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from rdzv import bare
 from rdzv.bare.wire import to_text
 from rdzv.node.processes import debugger
-from rdzv.node.processes.children import Batch, HelperProcess, NotStarted, WorkerProcess
+from rdzv.node.processes.children import HelperProcess, NotStarted, SpawnedWorkers, WorkerProcess
 from rdzv.node.processes.exits import about_import, what_ended_it
 from rdzv.node.processes.facts import (
     ForkedLife,
@@ -28,10 +28,10 @@ from rdzv.node.processes.facts import (
     LeftBehind,
     ProcessFact,
     SpawnerEnded,
-    SpawnFailed,
     WorkerCommand,
     WorkerExited,
-    WorkerImports,
+    WorkerImported,
+    WorkerSpawnError,
     ZygoteEnded,
     ZygotePlan,
 )
@@ -94,16 +94,16 @@ class Supervisor:
 
     async def spawn(self, round_uid: str, commands: Sequence[WorkerCommand], survivors: Collection[int] = ()) -> None:
         """Start the workers of a round and return when all run their programs. Their facts follow after that.
-        `survivors`: local ranks whose workers go on in this round. Raises SpawnFailed if one could not be started; then
-        no other process of any round is left."""
+        `survivors`: local ranks whose workers go on in this round. Raises WorkerSpawnError if one could not be started;
+        then no other process of any round is left."""
         if self._stopping is not None:
             raise RuntimeError("workers are being stopped")
-        batch = Batch(self._continue(survivors, round_uid))
+        batch = SpawnedWorkers(self._continue(survivors, round_uid))
         workers = []
         try:
             spawner = await self._need_spawner()
         except SpawnError as dead:
-            raise SpawnFailed(commands[0].local_rank if commands else 0, str(dead)) from dead
+            raise WorkerSpawnError(commands[0].local_rank if commands else 0, str(dead)) from dead
         if self._has_worker_lease:
             spawner.set_lease_end(self._lease_end)  # the spawner may be new
         for command in commands:
@@ -128,7 +128,7 @@ class Supervisor:
                 for other in workers:
                     other.ordered = True
                 await self.stop(signal=signals.SIGKILL, grace_s=0.0, keep=survivors)
-                raise SpawnFailed(worker.local_rank, str(result))
+                raise WorkerSpawnError(worker.local_rank, str(result))
         self._release(batch)
 
     def adopt(self, local_rank: int, pid: int) -> None:
@@ -137,7 +137,7 @@ class Supervisor:
         started: asyncio.Future[int] = self._loop.create_future()
         started.set_result(pid)
         self._children[self._number] = WorkerProcess(
-            started=started, pid=pid, round_uid="", local_rank=local_rank, batch=Batch(None), is_adopted=True
+            started=started, pid=pid, round_uid="", local_rank=local_rank, batch=SpawnedWorkers(None), is_adopted=True
         )
 
     def adopted_succeeded(self, local_rank: int) -> None:
@@ -429,7 +429,7 @@ class Supervisor:
             case "imports":
                 if isinstance(worker := self._children.get(body["id"]), WorkerProcess):
                     at = self._by_loop(body["at"])
-                    self._report(WorkerImports(round_uid=worker.round_uid, began_at=at, seconds=body["seconds"]))
+                    self._report(WorkerImported(round_uid=worker.round_uid, began_at=at, seconds=body["seconds"]))
             case "stopped":
                 self._stopped(body["left"])
             case "leftovers":
@@ -483,7 +483,7 @@ class Supervisor:
         if stopping is not None and not stopping.done():
             stopping.set_result(left)
 
-    def _release(self, batch: Batch) -> None:
+    def _release(self, batch: SpawnedWorkers) -> None:
         held, batch.held = batch.held, None
         for fact in held or ():
             self._report(fact)

@@ -18,7 +18,15 @@ import torch
 import torch.distributed as dist
 
 from rdzv.node.self_test import cures, rates, report, trial
-from rdzv.node.self_test.member import Facts, Member, backend_of, check_all_reduce, give_up, own_device, shared_file
+from rdzv.node.self_test.member import (
+    Facts,
+    Tester,
+    backend_of,
+    check_all_reduce,
+    give_up,
+    own_device,
+    shared_file,
+)
 from rdzv.node.self_test.report import FAILED, LONGEST_S, OK, SKIPPED, START_S, STEP_S, WARNING, Row
 from rendezvousd.common.text import listed
 
@@ -34,13 +42,13 @@ Experiment = Callable[[torch.device], object]
 def run() -> bool:
     """Run and record all checks, and end the job if one fails. Return whether all nodes can test the recovery."""
     try:
-        return Checks(Member(_bootstrap_store(may_serve=True))).run()
+        return SelfTestChecks(Tester(_bootstrap_store(may_serve=True))).run()
     except Exception:  # noqa: BLE001  the launcher reports it as the root cause
         give_up(traceback.format_exc())
 
 
-class Checks:
-    def __init__(self, member: Member) -> None:
+class SelfTestChecks:
+    def __init__(self, member: Tester) -> None:
         self._member = member
         self._name: str = member.node["name"]
         self._nodes: list[Facts] = []
@@ -152,7 +160,7 @@ class Checks:
     def _find_cure(self) -> tuple[cures.Cure | None, str]:
         """Return the first setting with which an all-reduce works, and the result for people."""
         nodes = [
-            cures.Node(
+            cures.TestedNode(
                 name=node["name"],
                 workers=len(self._ranks[node["name"]]),
                 interfaces=node["interfaces"],
@@ -219,7 +227,7 @@ class Checks:
         """Run an experiment in one process group for each group of nodes. Return the outcomes of all ranks."""
         member = self._member
         self._trials += 1
-        outcome = trial.Outcome()
+        outcome = trial.TrialResult()
         is_first = False
         if group := next((group for group in groups if self._name in group), None):
             key = f"self-test/{self._trials}/{group[0]}"

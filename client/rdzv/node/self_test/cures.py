@@ -39,7 +39,7 @@ VARIABLES = frozenset((*INTERFACE_VARIABLES.values(), _HCA, *(name for names, _ 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Node:
+class TestedNode:
     name: str
     workers: int
     interfaces: Sequence[str]  # the one with its address first
@@ -61,7 +61,7 @@ class Cure:
         return "; ".join(f"{setting} on {listed(names)}" for setting, names in nodes.items())
 
 
-def to_try(backend: str, nodes: Sequence[Node]) -> list[Cure]:
+def to_try(backend: str, nodes: Sequence[TestedNode]) -> list[Cure]:
     """Return the settings that could help, and that the nodes do not have yet."""
     found: dict[str, Cure] = {}  # by what each one changes
     for cure in _of_nccl(nodes) if backend == "nccl" else _interfaces(backend, nodes):
@@ -71,7 +71,7 @@ def to_try(backend: str, nodes: Sequence[Node]) -> list[Cure]:
     return list(found.values())
 
 
-def _of_nccl(nodes: Sequence[Node]) -> list[Cure]:
+def _of_nccl(nodes: Sequence[TestedNode]) -> list[Cure]:
     """Return the cures in the order of their trials. Nodes with RDMA give it up last, because that costs most."""
 
     def everywhere(*settings: tuple[Mapping[str, str], str]) -> list[Cure]:
@@ -89,7 +89,7 @@ def _of_nccl(nodes: Sequence[Node]) -> list[Cure]:
     return [*with_rdma, *interfaces, *p2p, *rare, *everywhere(_SOCKETS), *both]
 
 
-def _fastest_ports(nodes: Sequence[Node]) -> list[Cure]:
+def _fastest_ports(nodes: Sequence[TestedNode]) -> list[Cure]:
     """Return the cure that keeps only the fastest kind of port, if a node also has others, such as those of storage."""
     by_node = {}
     for node in nodes:
@@ -99,7 +99,7 @@ def _fastest_ports(nodes: Sequence[Node]) -> list[Cure]:
     return [Cure(by_node, _FAST_PORTS)] if has_others else []
 
 
-def _interfaces(backend: str, nodes: Sequence[Node]) -> list[Cure]:
+def _interfaces(backend: str, nodes: Sequence[TestedNode]) -> list[Cure]:
     """Return the interface with each node's address, and then those that all nodes have."""
 
     def setting(name: str) -> dict[str, str]:

@@ -22,7 +22,7 @@ def shared_file(name: str) -> Path:
     return Path(json.loads(os.environ[FILES])[name])
 
 
-class Member:
+class Tester:
     """One worker, with a store that all workers reach."""
 
     def __init__(self, store: Any) -> None:

@@ -19,7 +19,7 @@ import rdzv
 from rdzv.bare.warm.preload.memory_file import memory_file
 from rdzv.net import interfaces
 from rdzv.node.agent import orders
-from rdzv.node.agent.diagnosis.limits import Limits
+from rdzv.node.agent.diagnosis.limits import HangLimits
 from rdzv.node.agent.model import Waiting
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health import infiniband
@@ -52,7 +52,7 @@ def for_self_test(options: Options) -> Options:
         rdzv_conf=conf,
         max_restarts=KILLS if recovers else 0,
         recovery="inprocess" if recovers else "process",
-        hang_limits=Limits(),  # each step has its own limit
+        hang_limits=HangLimits(),  # each step has its own limit
         warn_after_s=0.0,
         rescue=recovers,  # users cannot have both, but these workers use one after the other
         no_retry_exit_codes=frozenset({FOUND_FAULT}),

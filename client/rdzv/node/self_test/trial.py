@@ -33,7 +33,7 @@ _WARNING = "NCCL WARN "
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class TrialResult:
     value: Any = None
     problem: str = ""  # empty: the experiment has worked
     has_hung: bool = False
@@ -60,7 +60,7 @@ class Peers:
 
 def run(
     experiment: Callable[[], object], variables: Mapping[str, str], start_s: float, peers: Peers | None = None
-) -> Outcome:
+) -> TrialResult:
     """Return the experiment's value, which must fit JSON. Until NCCL has started, it may be silent for `start_s`.
 
     Raises ChildProcessError if the child outlives its kill, as inside a GPU's driver.
@@ -143,7 +143,7 @@ def _wait(child: int, gives_up: Callable[[], bool]) -> int | None:
         time.sleep(POLL_S)
 
 
-def _outcome(status: int | None, result: str, log: str, progress: _Progress) -> Outcome:
+def _outcome(status: int | None, result: str, log: str, progress: _Progress) -> TrialResult:
     if os.environ.get("NCCL_DEBUG", "").upper() in ("INFO", "TRACE"):  # the user wants to read it
         sys.stderr.write(log)
     if status is None:
@@ -153,7 +153,7 @@ def _outcome(status: int | None, result: str, log: str, progress: _Progress) -> 
     else:
         found = json.loads(result)
     connections, warnings = _lines_after(_CONNECTED, log), _lines_after(_WARNING, log)
-    return Outcome(
+    return TrialResult(
         **found,
         has_hung=status is None,
         active_s=progress.active_s if status is None else progress.age_s(),

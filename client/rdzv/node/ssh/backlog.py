@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from rdzv.node.output.marks import Marked
-from rdzv.node.ssh.protocol import Numbered, Output, encode
+from rdzv.node.ssh.protocol import Numbered, WorkerBytes, encode
 
 WINDOW_BYTES = 2 << 20  # a launcher without an endpoint waits while this much is not confirmed
 MISSED_BYTES = 256 << 10  # of the last output of any other, for the next command that follows
@@ -22,7 +22,7 @@ class Backlog:
     def is_full(self) -> bool:
         return self._bytes >= WINDOW_BYTES
 
-    def add(self, piece: Output | Marked) -> bytes:
+    def add(self, piece: WorkerBytes | Marked) -> bytes:
         """Keep a piece, and return its line for the commands."""
         self._count += 1
         line = encode(Numbered(self._count, piece))

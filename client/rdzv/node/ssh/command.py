@@ -13,7 +13,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from rdzv.net import credentials
-from rdzv.net.arbiters import Place, format_place
+from rdzv.net.arbiters import Rendezvous, format_place
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.interfaces import addresses_by_interface, host_address
 from rdzv.net.job_notes import HOSTS_MAX, Note, NoteFile
@@ -25,12 +25,12 @@ from rdzv.node.cli.script_source import script_digest
 from rdzv.node.output.marks import Marked
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.ssh import course, opening, own_machine
-from rdzv.node.ssh.course import Again, Begin, End, Sight
+from rdzv.node.ssh.course import Again, Begin, CommandEnd, JobSighting
 from rdzv.node.ssh.daemons import Asker, own_daemon
 from rdzv.node.ssh.host_check import digests, program_files
-from rdzv.node.ssh.link import Link
-from rdzv.node.ssh.plan import NodePlan, Plan
-from rdzv.node.ssh.protocol import Ended, Host, Order, Output, Request, Verdict
+from rdzv.node.ssh.link import SshLink
+from rdzv.node.ssh.plan import NodePlan, SshPlan
+from rdzv.node.ssh.protocol import Fitness, HostFacts, LauncherEnd, LinkCommand, TetherTask, WorkerBytes
 from rdzv.node.ssh.screen import Screen
 from rendezvousd.common import aio
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
@@ -49,8 +49,8 @@ STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 @dataclass(slots=True)
 class _Node:
     plan: NodePlan
-    link: Link  # the newest one
-    host: Host = field(default_factory=Host)  # as its last check has found it
+    link: SshLink  # the newest one
+    host: HostFacts = field(default_factory=HostFacts)  # as its last check has found it
     again: Again = Again.SOON  # after its last launcher
     in_job_at: float = -math.inf  # when it was last known to be in the job
     given_back_at: float = -math.inf
@@ -60,7 +60,7 @@ class _Node:
 class SshJob:
     """The process of `rdzvrun --hosts`."""
 
-    def __init__(self, plan: Plan, screen: Screen) -> None:
+    def __init__(self, plan: SshPlan, screen: Screen) -> None:
         self._plan, self._options, self._screen = plan, plan.options, screen
         self._patience_s = plan.options.rdzv_conf.join_s or DEFAULT_JOIN_S
         self._loop = asyncio.get_running_loop()
@@ -73,7 +73,7 @@ class SshJob:
         self._address = plan.options.local_addr or host_address() or LOOPBACK  # at which the hosts probably reach it
         self._seated = asyncio.Event()  # the job has had a round
         self._begin = Begin.START
-        self._sight = Sight()  # the newest one of this job
+        self._sight = JobSighting()  # the newest one of this job
         self._earlier = ""  # the tag of a job with this run id that had ended before
         self._ended = ""  # the tag of this job, once it has ended
         self._outcome: int | None = None  # the exit code of the job
@@ -98,7 +98,7 @@ class SshJob:
         credentials.use(self._options.rdzv_conf.credentials)
         return await self._run_at(self._options.arbiter or self._options.endpoints)
 
-    async def _run_at(self, place: Place) -> int:
+    async def _run_at(self, place: Rendezvous) -> int:
         try:
             self._token = credentials.token()
         except credentials.CredentialsError as error:
@@ -125,7 +125,7 @@ class SshJob:
     async def _close_links(self) -> None:
         await asyncio.gather(*(node.link.close() for node in self._nodes))
 
-    async def _survey(self) -> dict[str, Verdict] | None:
+    async def _survey(self) -> dict[str, Fitness] | None:
         """Check all hosts, and find what to do with the job. None: another command is about to start it, for good."""
         plan, ends_at = self._plan, math.inf
         while self._loop.time() < ends_at:
@@ -155,12 +155,12 @@ class SshJob:
         folders = filter(None, self._plan.variables.imposed.get("PYTHONPATH", "").split(os.pathsep))
         return [os.path.join(self._plan.folder, folder) for folder in folders]
 
-    async def _decide(self, verdicts: dict[str, Verdict]) -> int | None:
+    async def _decide(self, verdicts: dict[str, Fitness]) -> int | None:
         """Decide whether to start or to follow the job, and print that. Return the exit code if it is neither."""
         plan, least = self._plan, self._options.min_nodes
         hosts = {node.plan.name: node.host for node in self._nodes}
         if self._begin is Begin.SUCCEEDED:  # the hosts record that a command has had this result
-            collect = Order(start=[], may_start=False)
+            collect = LinkCommand(start=[], may_start=False)
             await asyncio.gather(*(node.link.run(collect) for node in self._nodes if node.host.ended is not None))
             self._outcome = 0
         if self._begin not in (Begin.START, Begin.FOLLOW):
@@ -178,7 +178,7 @@ class SshJob:
             return USAGE
         if self._begin is Begin.START and self._sight.has_ended:
             self._screen.inform("an earlier job with this run id has ended without a success; a new one starts")
-            self._earlier, self._sight = self._sight.tag, Sight()
+            self._earlier, self._sight = self._sight.tag, JobSighting()
         self._address = next((host.address for host in ready.values() if not is_loopback(host.address)), LOOPBACK)
         self._screen.inform(messages.run_id(self._options.run_id))
         for text in opening.lasting(self._begin, plan.job, hosts) if plan.outlives_command else ():
@@ -188,7 +188,7 @@ class SshJob:
             self._screen.warn(text)
         return None
 
-    async def _run_hosts(self, verdicts: list[Verdict]) -> int:
+    async def _run_hosts(self, verdicts: list[Fitness]) -> int:
         self._handle_signals()
         is_new = self._begin is Begin.START and not self._sight.has_begun
         ready = [index for index, verdict in enumerate(verdicts) if verdict.kind == "ready"]
@@ -207,9 +207,9 @@ class SshJob:
                 task.cancel()
         return await self._finish(end)
 
-    def _link(self, node: NodePlan) -> Link:
+    def _link(self, node: NodePlan) -> SshLink:
         plan = self._plan
-        request = Request(
+        request = TetherTask(
             job=plan.job,
             node_name=node.name,
             claim=plan.claim,
@@ -230,24 +230,24 @@ class SshJob:
             is_merged=self._screen.is_merged,
         )
         own_login = plan.variables.of_own_login if node.destination in self._own_hosts else None
-        return Link(node.destination, request, partial(self._show, node.name), self._screen.is_full, own_login)
+        return SshLink(node.destination, request, partial(self._show, node.name), self._screen.is_full, own_login)
 
     def _link_again(self, node: _Node) -> None:
         receipt, node.link = node.link.receipt, self._link(node.plan)
         node.link.receipt = receipt
 
-    def _show(self, name: str, piece: Marked | Output) -> None:
+    def _show(self, name: str, piece: Marked | WorkerBytes) -> None:
         if isinstance(piece, Marked) and piece.kind is LineKind.ROUND:
             self._seated.set()
         self._screen.show(name, piece)
 
-    async def _open(self, node: _Node) -> Verdict:
+    async def _open(self, node: _Node) -> Fitness:
         verdict = await node.link.open(self._logins)
         if verdict.host.boot:
             node.host = verdict.host
         return verdict
 
-    async def _serve(self, node: _Node, verdict: Verdict, rank: int | None) -> None:
+    async def _serve(self, node: _Node, verdict: Fitness, rank: int | None) -> None:
         """Keep a launcher on one host, and a link to it, until the job is over. `rank`: None for a spare."""
         if rank is None:
             await self._seated.wait()
@@ -304,17 +304,17 @@ class SshJob:
         await self._look()
         self._note_exit(node, ended)
 
-    def _start_order(self, host: Host, rank: int | None) -> Order:
+    def _start_order(self, host: HostFacts, rank: int | None) -> LinkCommand:
         is_ranked = rank is not None and not self._options.service and not self._options.role
         # A launcher announces the address from which it reaches the daemon, so loopback would hide it from the others.
         address = self._address if is_loopback(host.address) else host.address
-        return Order(
+        return LinkCommand(
             start=[f"--node-rank={rank}"] if is_ranked else [],
             may_start=host.running is None,
             daemon=None if self._plan.outlives_command else (address, self._port),
         )
 
-    def _note_exit(self, node: _Node, ended: Ended) -> None:
+    def _note_exit(self, node: _Node, ended: LauncherEnd) -> None:
         name = node.plan.name
         self._codes[name] = ended.code
         node.again, node.is_lost = course.again(ended), False
@@ -361,7 +361,7 @@ class SshJob:
         """Ask the daemon about the job."""
         asked_at = self._loop.time()
         sight = await self._asker.look()
-        self._sight = sight = Sight() if sight.tag == self._earlier else sight
+        self._sight = sight = JobSighting() if sight.tag == self._earlier else sight
         if sight.has_begun:
             self._seated.set()
         if sight.has_ended and not self._ended:
@@ -371,7 +371,7 @@ class SshJob:
             if node.plan.name in sight.nodes and node.link.is_running:
                 node.in_job_at = asked_at
 
-    async def _until_over(self) -> End:
+    async def _until_over(self) -> CommandEnd:
         busy_at = self._loop.time()
         while True:
             await asyncio.sleep(LOOK_S)
@@ -381,7 +381,7 @@ class SshJob:
                 link.confirm()
             if links or self._sight.nodes:
                 busy_at = self._loop.time()
-            situation = course.Situation(
+            situation = course.CommandState(
                 running=len(links),
                 silent=sum(link.is_silent for link in links),
                 expected=sum(node.again is Again.SOON for node in self._nodes),
@@ -396,22 +396,22 @@ class SshJob:
             if (end := course.end(situation, self._patience_s)) is not None:
                 return end
 
-    async def _finish(self, end: End) -> int:
+    async def _finish(self, end: CommandEnd) -> int:
         """Print why the command ends, and return its exit code."""
         outlives = self._plan.outlives_command
-        if end is End.DETACHED:
+        if end is CommandEnd.DETACHED:
             self._screen.inform(f"{messages.got(self._signal)}: the job goes on; the same command follows it again")
             return 128 + self._signal
-        if end is End.IMPATIENT:
+        if end is CommandEnd.IMPATIENT:
             self._screen.inform("the launchers leave by themselves")
-        elif end is End.REPLACED and not outlives:
+        elif end is CommandEnd.REPLACED and not outlives:
             self._screen.inform("a launcher has started during the end of the job, so it is ended")
             self._stop(signal.SIGTERM)
-        elif end is End.NONE_RETURNED:
+        elif end is CommandEnd.NONE_RETURNED:
             self._screen.inform(f"no host has returned within {self._patience_s:g} s (join_timeout)")
             self._codes = dict.fromkeys(self._codes, RUN_AGAIN)
         unreached = [node.plan.name for node in self._nodes if node.link.is_running or node.is_lost]
-        if end is End.SILENT and not outlives:
+        if end is CommandEnd.SILENT and not outlives:
             self._screen.warn(f"no reply from {listed(unreached)}; launchers leave within {self._patience_s:g} s")
         if outlives and self._signal and self._outcome is None and not self._options.service:
             is_closed = await self._asker.close("Ctrl-C in the command that has started it")
@@ -456,4 +456,4 @@ class SshJob:
     def _send(self, number: int) -> None:
         for node in self._nodes:
             if node.link.is_running:
-                node.link.send(Order(signal=int(number)))
+                node.link.send(LinkCommand(signal=int(number)))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from rdzv.node.ssh.protocol import Ended, Host, Identity, Running, Verdict
+from rdzv.node.ssh.protocol import Fitness, HostFacts, JobIdentity, LauncherEnd, Running
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 
 Reply: TypeAlias = Literal["answers", "refuses", "is silent"]
@@ -30,7 +30,7 @@ class Again(enum.Enum):
     NEVER = enum.auto()
 
 
-def again(ended: Ended) -> Again:
+def again(ended: LauncherEnd) -> Again:
     """Return when a host gets another launcher, after one has ended while the job goes on.
 
     Rule "Hosts return": A host gets a new launcher after its last one was lost, or a signal has ended it. One that was
@@ -43,7 +43,7 @@ def again(ended: Ended) -> Again:
     return Again.WHEN_GIVEN_BACK if ended.code in (RUN_AGAIN, DRAINED) else Again.NEVER
 
 
-def stays_out(host: Host, job_age_s: float | None) -> bool:
+def stays_out(host: HostFacts, job_age_s: float | None) -> bool:
     """Return whether a later command starts no launcher on this host of a live job. `job_age_s`: None if unknown."""
     ended = host.ended
     if ended is None or ended.is_outcome or ended.is_shutdown:
@@ -61,21 +61,21 @@ def why_to_leave(daemon: Reply, silent_s: float, patience_s: float) -> str:
     return ""
 
 
-def failure(code: int | None, errors: str, python: str) -> Verdict:
+def failure(code: int | None, errors: str, python: str) -> Fitness:
     """Return why a link has ended, from the exit code and the stderr of ssh. The text has the host's own error."""
     lines = [line.strip().rstrip(".") for line in errors.splitlines() if line.strip()]
     last = lines[-1] if lines else "the connection has ended"
     of_ssh = lines if code == _OF_SSH else []  # behind a jump host, the cause is not in the last line
     if found := next((line for line in of_ssh if "Host key verification failed" in line), ""):
         why = "has changed" if "HAS CHANGED" in errors else "is unknown"
-        return Verdict("unfit", f"the host key {why}: {found}; log in once with ssh, and check the key")
+        return Fitness("unfit", f"the host key {why}: {found}; log in once with ssh, and check the key")
     if found := next((line for line in of_ssh if "Permission denied (" in line), ""):
-        return Verdict("unfit", f"the login is refused: {found}; it must work with a key, and without a prompt")
+        return Fitness("unfit", f"the login is refused: {found}; it must work with a key, and without a prompt")
     if code in _NO_PROGRAM:
-        return Verdict("unfit", f"{python} does not start: {last}; all hosts need this Python at this path")
+        return Fitness("unfit", f"{python} does not start: {last}; all hosts need this Python at this path")
     if "No module named 'rdzv'" in last:
-        return Verdict("unfit", f"rendezvousd is not installed for {python}: {last}")
-    return Verdict("cut off", "; ".join(of_ssh[-2:]) if "UNKNOWN" in last and of_ssh else last)
+        return Fitness("unfit", f"rendezvousd is not installed for {python}: {last}")
+    return Fitness("cut off", "; ".join(of_ssh[-2:]) if "UNKNOWN" in last and of_ssh else last)
 
 
 def by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
@@ -86,22 +86,22 @@ def by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{', '.join(names)}: {text}" for text, names in names_of.items()]
 
 
-def problems(verdicts: Mapping[str, Verdict]) -> list[str]:
+def problems(verdicts: Mapping[str, Fitness]) -> list[str]:
     """Return one line for each reason why hosts cannot start, with all of them."""
     return by_text((name, verdict.text) for name, verdict in verdicts.items() if verdict.kind != "ready")
 
 
-def refusal_code(verdicts: Sequence[Verdict], min_nodes: int) -> int:
+def refusal_code(verdicts: Sequence[Fitness], min_nodes: int) -> int:
     """Return the exit code if too few hosts are ready. It is RUN_AGAIN if a working network would be enough."""
     return RUN_AGAIN if sum(it.kind != "unfit" for it in verdicts) >= min_nodes else USAGE
 
 
-def how_to_close(job: Identity) -> str:
+def how_to_close(job: JobIdentity) -> str:
     return shlex.join(["rdzvctl", "close", f"--endpoint={job.place}", job.run_id])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sight:
+class JobSighting:
     """What the daemon or the arbiter has of the job with this run id. Without a `tag`, it has none or did not reply."""
 
     tag: str = ""  # differs between the jobs with one run id
@@ -128,7 +128,7 @@ class Begin(enum.Enum):
     UNKNOWN_SUCCEEDED = enum.auto()  # no host remembers which program has
 
 
-def begin(job: Identity, hosts: Sequence[Host], sight: Sight, script: str = "") -> Begin:
+def begin(job: JobIdentity, hosts: Sequence[HostFacts], sight: JobSighting, script: str = "") -> Begin:
     """Return what the command does. `script`: the digest of its own copy; empty: it has none.
 
     Rule "One result": After a success, the same run id gives exit code 0 once, and only for the unchanged program.
@@ -154,20 +154,20 @@ def begin(job: Identity, hosts: Sequence[Host], sight: Sight, script: str = "") 
     return Begin.COLLECTED if any(ended.was_collected for _, ended in succeeded) else Begin.SUCCEEDED
 
 
-def is_owner(verdicts: Mapping[str, Verdict]) -> bool:
+def is_owner(verdicts: Mapping[str, Fitness]) -> bool:
     """Return whether this command may start the job, or take its result. Commands that start together have each
     claimed some hosts, and the first host by name decides."""
     reached = (verdicts[name].host for name in sorted(verdicts) if verdicts[name].host.boot)
     return next((host.has_claim for host in reached), True)
 
 
-def is_twin(other: Running, job: Identity, folder: str, *, is_named: bool) -> bool:
+def is_twin(other: Running, job: JobIdentity, folder: str, *, is_named: bool) -> bool:
     """Return whether the workers of an earlier command would write what those of this one write."""
     is_apart = is_named and other.job.run_id != job.run_id
     return other.job.digest == job.digest and other.folder == folder and not is_apart
 
 
-class End(enum.Enum):
+class CommandEnd(enum.Enum):
     """Why the command is over."""
 
     ALL_LEFT = enum.auto()
@@ -179,7 +179,7 @@ class End(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Situation:
+class CommandState:
     running: int = 0  # launchers that the command follows
     silent: int = 0  # those of them whose link is silent
     expected: int = 0  # hosts that get a launcher, or a link to theirs, as soon as they can be reached
@@ -192,22 +192,22 @@ class Situation:
     is_replaced: bool = False
 
 
-def end(now: Situation, patience_s: float) -> End | None:
+def end(now: CommandState, patience_s: float) -> CommandEnd | None:
     """Return why the command is over. None: it goes on."""
     if now.is_detached:
-        return End.DETACHED
+        return CommandEnd.DETACHED
     if now.signals >= LAST_SIGNAL:
-        return End.IMPATIENT
+        return CommandEnd.IMPATIENT
     is_needed = now.finishing and not now.signals
     if now.is_over and now.silent == now.running and not is_needed:
-        return End.SILENT if now.silent else End.ALL_LEFT
+        return CommandEnd.SILENT if now.silent else CommandEnd.ALL_LEFT
     if now.is_replaced:
-        return End.REPLACED
+        return CommandEnd.REPLACED
     if now.running or now.has_nodes or is_needed:
         return None
     if not now.expected:
-        return End.ALL_LEFT
-    return End.NONE_RETURNED if now.idle_s > patience_s else None
+        return CommandEnd.ALL_LEFT
+    return CommandEnd.NONE_RETURNED if now.idle_s > patience_s else None
 
 
 def exit_code(of_job: int | None, of_launchers: Sequence[int], signalled: int) -> int:

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
-from rdzv.net.arbiters import Place
+from rdzv.net.arbiters import Rendezvous
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import Resolver
@@ -26,9 +26,9 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.command import describe
 from rdzv.node.hosting.daemon_log import DaemonLog
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES
-from rdzv.node.hosting.own_daemon import CLOSED, Command, NotServing, OwnDaemon
-from rdzv.node.ssh.course import Sight
-from rdzv.node.ssh.plan import Plan
+from rdzv.node.hosting.own_daemon import CLOSED, DaemonCommand, NotServing, OwnDaemon
+from rdzv.node.ssh.course import JobSighting
+from rdzv.node.ssh.plan import SshPlan
 from rdzv.node.ssh.protocol import SILENT_S
 from rdzv.node.ssh.screen import Screen
 from rendezvousd.common import certificates, presence, token_lines
@@ -45,7 +45,7 @@ PAGE = "RENDEZVOUSD_HTTP"
 
 
 @contextlib.asynccontextmanager
-async def own_daemon(plan: Plan, screen: Screen, address: str) -> AsyncIterator[int]:
+async def own_daemon(plan: SshPlan, screen: Screen, address: str) -> AsyncIterator[int]:
     """Run the command's daemon in this scope, with a fresh token and certificate, and yield its port. `address`: of
     this machine. Raises NotServing."""
     pem = await run_blocking(certificates.make_certificate, within_s=None)
@@ -102,7 +102,7 @@ def _in_memory(name: str, text: str) -> str:
 
 
 async def _start(
-    processes: list[subprocess.Popen[bytes]], command: Command, stderr: int, pass_fds: tuple[int, int]
+    processes: list[subprocess.Popen[bytes]], command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]
 ) -> None:
     try:
         process = subprocess.Popen(  # noqa: ASYNC220  it returns after the exec
@@ -122,7 +122,7 @@ async def _start(
 class Asker:
     """Calls the daemon of the job. It may be away, and the user's token may have only the role of a node."""
 
-    def __init__(self, plan: Plan, place: Place) -> None:
+    def __init__(self, plan: SshPlan, place: Rendezvous) -> None:
         self._options, self._run_id = plan.options, plan.job.run_id
         self._endpoints = place if isinstance(place, tuple) else ()
         self._resolver = None if isinstance(place, tuple) else Resolver(place, self._run_id)
@@ -130,21 +130,21 @@ class Asker:
         script, arguments = plan.options.training_script, plan.options.training_script_args
         self._command = describe(script, arguments, directory=plan.folder, step="", shared_run_id=None)
 
-    async def look(self) -> Sight:
+    async def look(self) -> JobSighting:
         """Return what is known of the job with this run id, also if it has ended."""
         if (view := await self._call("GetJob", pb.GetJobRequest(run_id=self._run_id), pb.JobView)) is not None:
             return self._sight(view)
         if self._resolver is None:
             reply = await self._call("GetAccounts", pb.GetAccountsRequest(run_id=self._run_id), pb.GetAccountsReply)
-            return self._sight(reply.accounts[0].job) if reply is not None and reply.accounts else Sight()
+            return self._sight(reply.accounts[0].job) if reply is not None and reply.accounts else JobSighting()
         with suppress(OSError):
             hint = await run_blocking(self._resolver.hint, within_s=None)
             if hint.outcome:
                 has_succeeded = hint.outcome == "succeeded"
-                return Sight(
+                return JobSighting(
                     tag=hint.job, has_ended=True, has_succeeded=has_succeeded, code=0 if has_succeeded else None
                 )
-        return Sight()
+        return JobSighting()
 
     async def uncordoned(self) -> dict[str, float]:
         """Return how many seconds ago each host was uncordoned."""
@@ -155,12 +155,12 @@ class Asker:
         """End the job. Return whether the daemon has done so."""
         return await self._call("Close", pb.CloseRequest(run_id=self._run_id, reason=reason), pb.CloseReply) is not None
 
-    def _sight(self, view: pb.JobView) -> Sight:
+    def _sight(self, view: pb.JobView) -> JobSighting:
         options, ours = self._options, self._command
         is_compared = bool(view.commands) and not options.service and not options.role  # their scripts may differ
         is_same = any(it.script == ours.script and it.arguments in ("", ours.arguments) for it in view.commands)
         alike = (node for node in view.nodes if node.service == options.service and options.role in ("", node.role))
-        return Sight(
+        return JobSighting(
             tag=job_tag(view.job_uid),
             has_ended=view.HasField("ended"),
             has_succeeded=view.ended.outcome == pb.OUTCOME_SUCCEEDED,

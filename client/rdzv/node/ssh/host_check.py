@@ -25,7 +25,7 @@ from rdzv.node.processes import interpreter
 from rdzv.node.schedulers.allocation import scheduler_host
 from rdzv.node.ssh import shim, variables
 from rdzv.node.ssh.host_files import HostFiles
-from rdzv.node.ssh.protocol import Host, Request, Running, Verdict, notice_of
+from rdzv.node.ssh.protocol import Fitness, HostFacts, Running, TetherTask, notice_of
 from rendezvousd.common.text import listed
 from rendezvousd.common.text_files import read_or_empty
 
@@ -40,26 +40,26 @@ _KILLS = (
 )
 
 
-def check(request: Request, *, has_claim: bool) -> Verdict:
+def check(request: TetherTask, *, has_claim: bool) -> Fitness:
     """Enter the folder and the environment of the job. Return whether a launcher can run here, and reach the daemon."""
     try:
         os.chdir(request.folder)
     except OSError as error:
-        return Verdict("unfit", f"cannot enter the folder {request.folder}: {error.strerror}")
+        return Fitness("unfit", f"cannot enter the folder {request.folder}: {error.strerror}")
     kept = _enter_environment(request)
     try:
         host = replace(_survey(request), kept=tuple(kept), has_claim=has_claim)
     except ValueError as error:
-        return Verdict("unfit", str(error))
+        return Fitness("unfit", str(error))
     if host.running is not None:  # the script may have been moved since, and the daemon may be away
-        return Verdict("ready", host=host)
+        return Fitness("ready", host=host)
     endpoint = [] if request.job.place else [f"--rdzv-endpoint={Endpoint(request.address, request.port)}"]
     try:
         options = parse([*endpoint, *request.argv], os.environ)
     except (UsageError, BrokenHost) as error:
-        return Verdict("unfit", str(error))
+        return Fitness("unfit", str(error))
     if problem := _problem(options):
-        return Verdict("unfit", problem)
+        return Fitness("unfit", problem)
     return _find_daemon(request, _with_program(host, request, options))
 
 
@@ -97,7 +97,7 @@ def logind_kills(properties: str, user: str) -> bool:
     return user in only if only else lines[0].split() == ["b", "true"]
 
 
-def _enter_environment(request: Request) -> list[str]:
+def _enter_environment(request: TetherTask) -> list[str]:
     """Set the variables of the job. Return the names of those that keep the value of this host."""
     folders = list(filter(os.path.isdir, variables.scratch_folders(request.offered)))
     environ, kept = variables.combine(os.environ, request.imposed, request.offered, folders)
@@ -118,7 +118,7 @@ def _enter_environment(request: Request) -> list[str]:
     return kept
 
 
-def _survey(request: Request) -> Host:
+def _survey(request: TetherTask) -> HostFacts:
     """Raises ValueError if the record of the last launcher cannot be used."""
     job, files = request.job, HostFiles(request.job, request.node_name)
     own_name = shim.socket_name(job, request.node_name)
@@ -128,7 +128,7 @@ def _survey(request: Request) -> Host:
     ended = files.read_end() if running is None else None
     if not job.place:  # only this command asks for it
         files.forget_end()
-    return Host(
+    return HostFacts(
         machine=scheduler_host(os.environ),
         boot=read_or_empty(Path("/proc/sys/kernel/random/boot_id")).strip(),
         log=str(files.log) if job.place else "",
@@ -153,7 +153,7 @@ def _ask_shim(name: str) -> Running | None:
     return None
 
 
-def _with_program(host: Host, request: Request, options: Options) -> Host:
+def _with_program(host: HostFacts, request: TetherTask, options: Options) -> HostFacts:
     script = script_digest(options)
     files = program_files(options, request.path)
     named = variables.named_in(files.values(), request.settings, os.environ)
@@ -185,7 +185,7 @@ def _problem(options: Options) -> str:
     return interpreter.problem(options, os.environ) or ""
 
 
-def _find_daemon(request: Request, host: Host) -> Verdict:
+def _find_daemon(request: TetherTask, host: HostFacts) -> Fitness:
     """Try the address from which ssh has connected first, unless that is a jump host or a gateway."""
     if request.job.place:
         endpoints = list(map(parse_endpoint, request.daemons))
@@ -204,5 +204,5 @@ def _find_daemon(request: Request, host: Host) -> Verdict:
         except OSError as error:
             why = f"{endpoint}: {error.strerror or 'no answer'}"
         else:
-            return Verdict("ready", host=replace(host, address=endpoint.host))
-    return Verdict("cut off", f"cannot reach {what} at {why}; {cure}", host) if why else Verdict("ready", host=host)
+            return Fitness("ready", host=replace(host, address=endpoint.host))
+    return Fitness("cut off", f"cannot reach {what} at {why}; {cure}", host) if why else Fitness("ready", host=host)

@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from rdzv.node.ssh.protocol import Ended, Identity
+from rdzv.node.ssh.protocol import JobIdentity, LauncherEnd
 from rendezvousd.common.hints import escaped
 from rendezvousd.common.token_file import state_folder
 
@@ -27,7 +27,7 @@ CLOSE_S = 5.0
 class HostFiles:
     """The files of one node of one job. Hosts may share a home folder, so their names have the node's."""
 
-    def __init__(self, job: Identity, node_name: str) -> None:
+    def __init__(self, job: JobIdentity, node_name: str) -> None:
         self.folder = state_folder(os.environ) / "launchers"
         digest = hashlib.sha256(os.fsencode(f"{job.place} {job.key} {node_name}")).hexdigest()[:12]
         stem = f"{escaped(job.run_id)[:80]}.{escaped(node_name)[:80]}.{digest}"
@@ -39,18 +39,18 @@ class HostFiles:
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600))
 
-    def read_end(self) -> Ended | None:
+    def read_end(self) -> LauncherEnd | None:
         """Return how the last launcher has ended. None: that is unknown. Raises ValueError for a later version."""
         try:
             record = json.loads(self.record.read_bytes())
             version = record["version"]
             if version == VERSION:
-                return msgspec.convert(record["ended"], Ended)
+                return msgspec.convert(record["ended"], LauncherEnd)
         except (OSError, ValueError, KeyError, TypeError):  # a crash may have cut it
             return None
         raise ValueError(f"{self.record} has version {version}, and this release reads {VERSION}: upgrade it")
 
-    def write_end(self, ended: Ended) -> None:
+    def write_end(self, ended: LauncherEnd) -> None:
         """Raises OSError."""
         self.forget_end()
         with self.create(self.record) as file:

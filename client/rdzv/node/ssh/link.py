@@ -20,7 +20,17 @@ from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.net import credentials
 from rdzv.node.output.marks import Marked
 from rdzv.node.ssh import backlog, course, protocol, variables
-from rdzv.node.ssh.protocol import Ended, Numbered, Order, Output, Receipt, Request, Running, Verdict, encode
+from rdzv.node.ssh.protocol import (
+    Fitness,
+    LauncherEnd,
+    LinkCommand,
+    Numbered,
+    Receipt,
+    Running,
+    TetherTask,
+    WorkerBytes,
+    encode,
+)
 from rendezvousd.common import aio
 
 LOGIN_S = 30.0  # until Python runs on the host
@@ -57,14 +67,14 @@ def own_user() -> str:
         return str(os.geteuid())
 
 
-class Link:
+class SshLink:
     """One attempt to run a launcher on a host. `close` must be called."""
 
     def __init__(
         self,
         destination: str,
-        request: Request,
-        on_output: Callable[[Marked | Output], None],
+        request: TetherTask,
+        on_output: Callable[[Marked | WorkerBytes], None],
         is_full: Callable[[], bool],
         own_login: Mapping[str, str] | None = None,
     ) -> None:
@@ -87,25 +97,25 @@ class Link:
     def is_silent(self) -> bool:
         return self._now() > self._read_at + protocol.SILENT_S
 
-    async def open(self, logins: asyncio.Semaphore) -> Verdict:
+    async def open(self, logins: asyncio.Semaphore) -> Fitness:
         """Log in, and return the result of the host's check."""
         try:
             async with logins, aio.timeout(LOGIN_S):
                 release = await self._log_in()
         except TimeoutError:
-            return Verdict("cut off", f"no login within {LOGIN_S:.0f} s")
+            return Fitness("cut off", f"no login within {LOGIN_S:.0f} s")
         except OSError as error:
-            return Verdict("unfit", f"cannot run ssh: {error.strerror}")
+            return Fitness("unfit", f"cannot run ssh: {error.strerror}")
         if release not in ("", rdzv.__version__):
-            return Verdict("unfit", f"rendezvousd {release} is installed, and this command has {rdzv.__version__}")
+            return Fitness("unfit", f"rendezvousd {release} is installed, and this command has {rdzv.__version__}")
         try:
             async with aio.timeout(self._request.patience_s):
                 notice = await self._next()
-                return notice if isinstance(notice, Verdict) else await self.failure()
+                return notice if isinstance(notice, Fitness) else await self.failure()
         except TimeoutError:
-            return Verdict("cut off", f"the check of the host takes more than {self._request.patience_s:g} s")
+            return Fitness("cut off", f"the check of the host takes more than {self._request.patience_s:g} s")
 
-    async def run(self, order: Order) -> Ended | None:
+    async def run(self, order: LinkCommand) -> LauncherEnd | None:
         """Start or follow a launcher, and return its end. None: the link has ended first."""
         self.is_running = True
         self.send(replace(order, receipt=self.receipt))
@@ -113,9 +123,9 @@ class Link:
             notice = await self._next()
         finally:
             self.is_running = False
-        if not isinstance(notice, Ended):
+        if not isinstance(notice, LauncherEnd):
             return None
-        self.send(Order(receipt=replace(self.receipt, has_end=True)))
+        self.send(LinkCommand(receipt=replace(self.receipt, has_end=True)))
         self.receipt = Receipt()
         return notice
 
@@ -123,9 +133,9 @@ class Link:
         """Let the host send further output, if the console has room."""
         if self._unconfirmed and not self._is_full():
             self._unconfirmed = 0
-            self.send(Order(receipt=self.receipt))
+            self.send(LinkCommand(receipt=self.receipt))
 
-    async def failure(self) -> Verdict:
+    async def failure(self) -> Fitness:
         """Return why the link has ended."""
         assert self._process is not None
         await asyncio.wait(self._tasks[:1], timeout=LAST_WORDS_S)
@@ -133,7 +143,7 @@ class Link:
             await aio.wait_for(self._process.wait(), LAST_WORDS_S)
         return course.failure(self._process.returncode, self._errors.decode(errors="replace"), sys.executable)
 
-    def send(self, message: Request | Order) -> None:
+    def send(self, message: TetherTask | LinkCommand) -> None:
         if self._process is not None and self._process.stdin is not None and not self._process.stdin.is_closing():
             self._process.stdin.write(encode(message))
 
@@ -178,7 +188,7 @@ class Link:
         self._tasks.append(asyncio.create_task(self._beat()))
         return (await self._line_after(protocol.RELEASE)).strip()
 
-    async def _next(self) -> Verdict | Ended | None:
+    async def _next(self) -> Fitness | LauncherEnd | None:
         """Pass on the output until a verdict or an end arrives, and return that. None: the link has ended."""
         while line := await self._line_after(protocol.MARK):
             try:
@@ -189,7 +199,7 @@ class Link:
                 self._take(notice, len(line))
             elif isinstance(notice, Running) and notice.pid != self.receipt.pid:
                 self.receipt = Receipt(notice.pid)
-            elif isinstance(notice, Verdict | Ended):
+            elif isinstance(notice, Fitness | LauncherEnd):
                 return notice
         return None
 
@@ -226,4 +236,4 @@ class Link:
     async def _beat(self) -> None:
         while True:
             await asyncio.sleep(protocol.BEAT_S)
-            self.send(Order())
+            self.send(LinkCommand())

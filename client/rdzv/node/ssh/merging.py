@@ -11,7 +11,7 @@ from typing import TypeAlias
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.output.marks import Marked
 from rdzv.node.output.wait import substance
-from rdzv.node.ssh.protocol import Output
+from rdzv.node.ssh.protocol import WorkerBytes
 from rendezvousd.common.text import listed
 
 JOB = "rdzvrun"  # in place of a node's name
@@ -25,7 +25,7 @@ _OF_JOB = (LineKind.OF_JOB, LineKind.ROUND, *_BREAKS)
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LauncherLine:
     """A line of a launcher."""
 
     name: str
@@ -34,14 +34,14 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class NodeOutput:
     """Output of the workers of a node."""
 
     node: str
-    output: Output
+    output: WorkerBytes
 
 
-Piece: TypeAlias = Line | Written
+Piece: TypeAlias = LauncherLine | NodeOutput
 
 
 @dataclass(slots=True)
@@ -51,14 +51,14 @@ class _Source:
     name: str = ""  # with which its last line was shown, and so are the details after it; empty: it was not
     outcome: list[Marked] | None = None  # takes these details instead
     round: int = 0  # the last one that it was in
-    held: list[Marked | Output] = field(default_factory=list)  # begins with the start of a round
+    held: list[Marked | WorkerBytes] = field(default_factory=list)  # begins with the start of a round
     held_at: float = 0.0
 
 
 @dataclass(slots=True)
 class _Shown:
     at: float
-    line: Line
+    line: LauncherLine
     nodes: set[str] = field(default_factory=set)
     unnamed: list[str] = field(default_factory=list)  # nodes whose copies are hidden, and not mentioned yet
     unnamed_at: float = 0.0
@@ -72,7 +72,7 @@ class Merger:
         self._open_round = 0  # its start is shown, and its end is not; 0: none
         self.is_stopping = False  # all launchers have got a signal from the command
 
-    def feed(self, node: str, piece: Marked | Output, now: float) -> list[Piece]:
+    def feed(self, node: str, piece: Marked | WorkerBytes, now: float) -> list[Piece]:
         """Return what to show now that a launcher has sent this."""
         source = self._sources.setdefault(node, _Source())
         if source.held or self._is_early(source, piece):
@@ -89,20 +89,20 @@ class Merger:
         for shown in self._shown.values():
             if shown.unnamed and now >= shown.unnamed_at + GATHER_S:
                 text = shown.line.text if len(shown.line.text) <= QUOTED else f"{shown.line.text[:QUOTED].rstrip()} ..."
-                pieces.append(Line(JOB, f"also on {listed(shown.unnamed)}: {text}"))
+                pieces.append(LauncherLine(JOB, f"also on {listed(shown.unnamed)}: {text}"))
                 shown.unnamed = []
         self._shown = {text: shown for text, shown in self._shown.items() if shown.unnamed or now < shown.at + SAME_S}
         return pieces
 
-    def outcome(self) -> list[Line]:
+    def outcome(self) -> list[LauncherLine]:
         """Return the last lines of the job. The copy of the failed node does not repeat its worker's traceback."""
         blocks: dict[str, list[Marked]] = {}
         for block in self._outcomes:
             if block[0].text not in blocks or any(line.kind is LineKind.SHOWN_ABOVE for line in block):
                 blocks[block[0].text] = block
-        return [Line(JOB, line.text) for block in blocks.values() for line in block]
+        return [LauncherLine(JOB, line.text) for block in blocks.values() for line in block]
 
-    def _is_early(self, source: _Source, piece: Marked | Output) -> bool:
+    def _is_early(self, source: _Source, piece: Marked | WorkerBytes) -> bool:
         """A node that was not in the last round has no line about its end."""
         is_start = isinstance(piece, Marked) and piece.kind is LineKind.ROUND
         return is_start and isinstance(piece, Marked) and source.round < self._open_round < piece.round
@@ -115,9 +115,9 @@ class Merger:
                 pieces += [shown for piece in held for shown in self._show(node, source, piece, source.held_at)]
         return pieces
 
-    def _show(self, node: str, source: _Source, piece: Marked | Output, now: float) -> list[Piece]:
-        if isinstance(piece, Output):
-            return [Written(node, piece)]
+    def _show(self, node: str, source: _Source, piece: Marked | WorkerBytes, now: float) -> list[Piece]:
+        if isinstance(piece, WorkerBytes):
+            return [NodeOutput(node, piece)]
         if piece.kind not in (LineKind.DETAIL, LineKind.SHOWN_ABOVE):
             self._note_round(source, piece)
             source.outcome = None
@@ -127,7 +127,7 @@ class Merger:
             source.name = self._name(node, piece, now) if source.outcome is None else ""
         if source.outcome is not None:
             source.outcome.append(piece)
-        return [Line(source.name, piece.for_job or piece.text, piece.is_warning)] if source.name else []
+        return [LauncherLine(source.name, piece.for_job or piece.text, piece.is_warning)] if source.name else []
 
     def _note_round(self, source: _Source, line: Marked) -> None:
         if line.kind is LineKind.ROUND:
@@ -145,7 +145,7 @@ class Merger:
         text = line.for_job or line.text
         shown = self._shown.get(substance(text))
         if shown is None or node in shown.nodes or now >= shown.at + SAME_S:
-            self._shown[substance(text)] = _Shown(now, Line(node, text), {node}, shown.unnamed if shown else [])
+            self._shown[substance(text)] = _Shown(now, LauncherLine(node, text), {node}, shown.unnamed if shown else [])
             return JOB if is_of_job else node
         shown.nodes.add(node)
         if not is_of_job:

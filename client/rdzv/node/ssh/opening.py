@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from rdzv.node.ssh import course, variables
 from rdzv.node.ssh.course import Begin
-from rdzv.node.ssh.plan import Plan
-from rdzv.node.ssh.protocol import Host, Identity, Running
+from rdzv.node.ssh.plan import SshPlan
+from rdzv.node.ssh.protocol import HostFacts, JobIdentity, Running
 from rendezvousd.common.text import listed
 
 _AFTER_SUCCESS = {
@@ -19,7 +19,7 @@ _AFTER_SUCCESS = {
 OTHER_COMMAND = "another command is about to start this job; waiting for it"
 
 
-def objections(plan: Plan, hosts: Mapping[str, Host], script: str) -> list[str]:
+def objections(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -> list[str]:
     """Return why the job must not start on these hosts, which could all run it. `script`: as for course.begin."""
     destinations = {node.name: node.destination for node in plan.nodes}
     twins = (
@@ -31,7 +31,7 @@ def objections(plan: Plan, hosts: Mapping[str, Host], script: str) -> list[str]:
     return list(filter(None, [*course.by_text(twins), _other_scripts(plan, hosts, script), lacking(plan, hosts)]))
 
 
-def _other_scripts(plan: Plan, hosts: Mapping[str, Host], script: str) -> str:
+def _other_scripts(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -> str:
     copies = {"this command": script} | {name: host.script for name, host in hosts.items()}
     first, *others = [name for name, digest in copies.items() if digest] or [""]
     others = [name for name in others if copies[name] != copies[first]]
@@ -43,7 +43,7 @@ def _other_scripts(plan: Plan, hosts: Mapping[str, Host], script: str) -> str:
     )
 
 
-def lacking(plan: Plan, hosts: Mapping[str, Host]) -> str:
+def lacking(plan: SshPlan, hosts: Mapping[str, HostFacts]) -> str:
     """Return the line about the settings that these hosts would lack. Empty: they lack none."""
     by_host = {name: found for name, host in hosts.items() if (found := variables.missing(plan.variables, host.named))}
     if not (names := sorted({name for found in by_host.values() for name in found})):
@@ -55,7 +55,7 @@ def lacking(plan: Plan, hosts: Mapping[str, Host]) -> str:
     )
 
 
-def warnings(plan: Plan, hosts: Mapping[str, Host], other_users: Mapping[str, str]) -> list[str]:
+def warnings(plan: SshPlan, hosts: Mapping[str, HostFacts], other_users: Mapping[str, str]) -> list[str]:
     """Return the lines about hosts that can run the job. `other_users`: the logins under another name, by node."""
     kept = sorted({name for host in hosts.values() for name in host.kept})
     lines = [variables.summary(plan.variables.left, kept)]
@@ -74,7 +74,7 @@ def _leftover(other: Running, destination: str) -> str:
     return f"a launcher of job {other.job.run_id} still runs this script; to end it: {cure}"
 
 
-def refusal(begin: Begin, job: Identity, hosts: Mapping[str, Host]) -> str:
+def refusal(begin: Begin, job: JobIdentity, hosts: Mapping[str, HostFacts]) -> str:
     """Return why the command neither starts nor follows the job."""
     if begin is Begin.SUCCEEDED:
         return f"job {job.run_id} has succeeded, so nothing starts; another run needs another --rdzv-id"
@@ -85,7 +85,7 @@ def refusal(begin: Begin, job: Identity, hosts: Mapping[str, Host]) -> str:
     return f"job {job.run_id} runs {how}; give another --rdzv-id, or end it: {course.how_to_close(other)}"
 
 
-def lasting(begin: Begin, job: Identity, hosts: Mapping[str, Host]) -> list[str]:
+def lasting(begin: Begin, job: JobIdentity, hosts: Mapping[str, HostFacts]) -> list[str]:
     """Return the lines about a job that outlives the command."""
     close = course.how_to_close(job)
     if begin is Begin.FOLLOW:

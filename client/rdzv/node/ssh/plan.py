@@ -14,15 +14,15 @@ from rdzv.net.arbiters import format_place
 from rdzv.net.endpoints import is_loopback
 from rdzv.node.cli import services
 from rdzv.node.cli.arguments import CommandLine, UsageError
-from rdzv.node.cli.command import Entry, working_directory
+from rdzv.node.cli.command import EntryPoint, working_directory
 from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.options import Options, check_alone
 from rdzv.node.cli.rendezvous import with_place
 from rdzv.node.cli.values import as_name, as_nnodes
 from rdzv.node.output.stdio import PREFIX_TEMPLATE
 from rdzv.node.ssh.hosts import SshHost, parse_file, parse_list
-from rdzv.node.ssh.protocol import Identity
-from rdzv.node.ssh.variables import GPUS, Variables, select
+from rdzv.node.ssh.protocol import JobIdentity
+from rdzv.node.ssh.variables import GPUS, ForwardedVariables, select
 from rendezvousd.common.text import listed
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.values import whole
@@ -49,16 +49,16 @@ class NodePlan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class SshPlan:
     options: Options  # only those that need no host to be read
-    job: Identity
+    job: JobIdentity
     is_named: bool  # the user has chosen its run id
     nodes: tuple[NodePlan, ...]
     folder: str
-    variables: Variables
-    programs: str  # see Request
+    variables: ForwardedVariables
+    programs: str  # see TetherTask
     port: int  # of the command's daemon; 0: any
-    daemons: tuple[str, ...]  # see Request
+    daemons: tuple[str, ...]  # see TetherTask
     warnings: tuple[str, ...]
 
     @property
@@ -67,11 +67,11 @@ class Plan:
 
     @property
     def claim(self) -> str:
-        """See Request."""
+        """See TetherTask."""
         return self.job.run_id if self.is_named else f"{self.job.digest} {self.folder}"
 
 
-def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
+def make_plan(line: CommandLine, environ: Mapping[str, str]) -> SshPlan:
     """Raises UsageError."""
     hosts = _hosts(line)
     _refuse_others(line)
@@ -102,7 +102,7 @@ def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
         imposed = {**shared, GPUS: host.gpus} if host.gpus else shared
         nodes.append(NodePlan(name=name, destination=host.destination, argv=(*words, *_typed(line)), imposed=imposed))
     programs = os.path.dirname(sys.executable)
-    return Plan(
+    return SshPlan(
         options=options,
         job=job,
         is_named=bool(line.text("rdzv_id")),
@@ -143,14 +143,14 @@ def _options(line: CommandLine, hosts: int, environ: Mapping[str, str]) -> Optio
     return options
 
 
-def _identity(options: Options, folder: str) -> Identity:
+def _identity(options: Options, folder: str) -> JobIdentity:
     place = format_place(options.arbiter or options.endpoints)
     name = options.training_script
     is_file = not options.module and not options.no_python
-    entry = Entry(
+    entry = EntryPoint(
         "module" if options.module else "script" if is_file else "program", name, options.training_script_args
     )
-    return Identity(
+    return JobIdentity(
         run_id=options.run_id,
         key=options.run_id if place else f"ssh-{secrets.token_hex(8)}",
         place=place,
@@ -214,7 +214,7 @@ def _typed(line: CommandLine) -> list[str]:
     return words if line.flag("self_test") else [*words, "--", line.script, *line.script_args]
 
 
-def _own_variables(line: CommandLine, options: Options, job: Identity, environ: Mapping[str, str]) -> dict[str, str]:
+def _own_variables(line: CommandLine, options: Options, job: JobIdentity, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are settings of the launchers. Options from PET_ variables stay variables, because all
     users can read a command line."""
     passed = {ARGUMENTS[dest].environment: given for dest, given in line.given.items() if dest not in _OF_COMMAND}

@@ -1,8 +1,8 @@
 """The messages between the command, a tether and a shim.
 
 Each is one line of JSON, which keeps bytes that are not UTF-8.
-The host's shell prints its user. The command sends a library path, a `Request`, and then `Order`s. The lines of a host
-begin with MARK, because the user's shell may print to the same stream.
+The host's shell prints its user. The command sends a library path, a `TetherTask`, and then `LinkCommand`s. The lines
+of a host begin with MARK, because the user's shell may print to the same stream.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BOOT = (
 )
 
 
-class Identity(Struct, frozen=True, kw_only=True):
+class JobIdentity(Struct, frozen=True, kw_only=True):
     """Which job a launcher belongs to, and what it runs."""
 
     run_id: str
@@ -48,10 +48,10 @@ class Identity(Struct, frozen=True, kw_only=True):
     digest: str  # of the script's name and its arguments
 
 
-class Request(Struct, frozen=True, kw_only=True):
+class TetherTask(Struct, frozen=True, kw_only=True):
     """What a tether has to check, and later to run."""
 
-    job: Identity
+    job: JobIdentity
     node_name: str
     claim: str  # the same for all commands that must not start their jobs side by side
     folder: str
@@ -79,7 +79,7 @@ class Receipt(Struct, frozen=True):
     has_end: bool = False
 
 
-class Order(Struct, frozen=True, kw_only=True):
+class LinkCommand(Struct, frozen=True, kw_only=True):
     """Without any field, it only shows that the link works."""
 
     start: list[str] | None = None  # follow the launcher. If none runs, start one with these further options
@@ -89,13 +89,13 @@ class Order(Struct, frozen=True, kw_only=True):
     receipt: Receipt | None = None
 
 
-class Launch(Struct, frozen=True, kw_only=True):
+class ShimTask(Struct, frozen=True, kw_only=True):
     """What a shim has to run."""
 
-    job: Identity
+    job: JobIdentity
     node_name: str
     folder: str
-    program: str  # see Host
+    program: str  # see HostFacts
     argv: list[str]
     daemon: tuple[str, int] | None  # the launcher ends with this daemon of the command; None: it does not
     patience_s: float
@@ -105,27 +105,27 @@ class Launch(Struct, frozen=True, kw_only=True):
 class Running(Struct, frozen=True, kw_only=True, tag=True):
     """The first message of a shim to each process that connects."""
 
-    job: Identity
+    job: JobIdentity
     node_name: str
     pid: int  # of the launcher
     folder: str = ""  # in which it works; empty: it has ended, and the shim only has output left
 
 
-class Ended(Struct, frozen=True, kw_only=True, tag=True):
+class LauncherEnd(Struct, frozen=True, kw_only=True, tag="Ended"):
     """How a launcher has ended. It is also stored on its host."""
 
-    job: Identity
+    job: JobIdentity
     code: int  # negative after a signal
     unix_s: float = 0.0
     is_outcome: bool = False  # the code is the job's, not only this node's
     is_bad_host: bool = False
     is_shutdown: bool = False  # its host was shutting down
     why: str = ""  # why the shim has ended it; empty: it has not
-    program: str = ""  # that of Host when it started; empty: unknown
+    program: str = ""  # that of HostFacts when it started; empty: unknown
     was_collected: bool = False  # a command has had this result
 
 
-class Host(Struct, frozen=True, kw_only=True):
+class HostFacts(Struct, frozen=True, kw_only=True):
     """What a tether has found on a host that can run the job."""
 
     address: str = ""  # at which it reaches the command's daemon
@@ -139,20 +139,20 @@ class Host(Struct, frozen=True, kw_only=True):
     kept: tuple[str, ...] = ()  # variables to which its login gives other values
     warnings: tuple[str, ...] = ()
     running: Running | None = None  # the launcher of this node
-    ended: Ended | None = None  # its last launcher, if none runs
+    ended: LauncherEnd | None = None  # its last launcher, if none runs
     ended_ago_s: float = 0.0
     others: tuple[Running, ...] = ()  # launchers of other jobs with the same user and script
 
 
-class Verdict(Struct, frozen=True, tag=True):
+class Fitness(Struct, frozen=True, tag="Verdict"):
     """Whether a host can run the job. Another try may help one that is cut off."""
 
     kind: Literal["ready", "unfit", "cut off"]
     text: str = ""  # why it cannot
-    host: Host = Host()
+    host: HostFacts = HostFacts()
 
 
-class Output(Struct, frozen=True, tag=True):
+class WorkerBytes(Struct, frozen=True, tag="Output"):
     """Bytes of the workers, as Latin-1."""
 
     fd: int
@@ -163,18 +163,18 @@ class Numbered(Struct, frozen=True, tag=True):
     """One piece of a launcher's output. The first has the number 1."""
 
     number: int
-    piece: Output | Marked
+    piece: WorkerBytes | Marked
 
 
 class Beat(Struct, frozen=True, tag=True):
     """Shows that the link works."""
 
 
-Notice: TypeAlias = Verdict | Running | Numbered | Ended | Beat
+Notice: TypeAlias = Fitness | Running | Numbered | LauncherEnd | Beat
 
 
-def encode(message: Request | Order | Launch | Notice) -> bytes:
-    mark = "" if isinstance(message, Request | Order | Launch) else MARK
+def encode(message: TetherTask | LinkCommand | ShimTask | Notice) -> bytes:
+    mark = "" if isinstance(message, TetherTask | LinkCommand | ShimTask) else MARK
     return f"{mark}{json.dumps(msgspec.to_builtins(message))}\n".encode()
 
 
@@ -184,6 +184,6 @@ def notice_of(line: str) -> Notice:
     return notice
 
 
-def order_of(line: bytes) -> Order:
+def order_of(line: bytes) -> LinkCommand:
     """Raises ValueError."""
-    return msgspec.convert(json.loads(line), Order)
+    return msgspec.convert(json.loads(line), LinkCommand)

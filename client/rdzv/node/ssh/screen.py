@@ -11,10 +11,10 @@ from rdzv.node import messages
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.output.console import Console
 from rdzv.node.output.marks import Marked
-from rdzv.node.output.writer import Writer, same_file
-from rdzv.node.ssh.merging import JOB, Line, Merger, Piece
-from rdzv.node.ssh.plan import Plan
-from rdzv.node.ssh.protocol import Output
+from rdzv.node.output.writer import StreamWriter, same_file
+from rdzv.node.ssh.merging import JOB, LauncherLine, Merger, Piece
+from rdzv.node.ssh.plan import SshPlan
+from rdzv.node.ssh.protocol import WorkerBytes
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 
 if TYPE_CHECKING:
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 class Screen:
     """`close` must be called to write the last lines."""
 
-    def __init__(self, plan: Plan, terminal: Callable[[], Terminal] | None) -> None:
+    def __init__(self, plan: SshPlan, terminal: Callable[[], Terminal] | None) -> None:
         self.is_merged = same_file(1, 2)
         may_drop = plan.outlives_command  # such a job must not wait for a command
-        stderr = Writer(2, JOB, may_drop=may_drop)
+        stderr = StreamWriter(2, JOB, may_drop=may_drop)
         self.is_terminal = stderr.is_terminal
-        stdout = stderr if self.is_merged else Writer(1, JOB, may_drop=may_drop, on_loss=self._lacks_output)
+        stdout = stderr if self.is_merged else StreamWriter(1, JOB, may_drop=may_drop, on_loss=self._lacks_output)
         self._writers = {1: stdout, 2: stderr}
         names = (JOB, *(node.name for node in plan.nodes))
         self._consoles = {
@@ -45,12 +45,12 @@ class Screen:
         return bool(self._merger.outcome())
 
     def inform(self, text: str) -> None:
-        self._print(Line(JOB, text))
+        self._print(LauncherLine(JOB, text))
 
     def warn(self, text: str) -> None:
-        self._print(Line(JOB, text, is_warning=True))
+        self._print(LauncherLine(JOB, text, is_warning=True))
 
-    def show(self, node: str, piece: Marked | Output) -> None:
+    def show(self, node: str, piece: Marked | WorkerBytes) -> None:
         """Show a line of a launcher, or output of its workers."""
         self._write(self._merger.feed(node, piece, time.monotonic()))
 
@@ -71,7 +71,7 @@ class Screen:
         return any(writer.is_full for writer in self._writers.values())
 
     def hurry(self) -> None:
-        """See Writer.hurry."""
+        """See StreamWriter.hurry."""
         for writer in self._writers.values():
             writer.hurry()
 
@@ -94,13 +94,13 @@ class Screen:
 
     def _write(self, pieces: Iterable[Piece]) -> None:
         for piece in pieces:
-            if isinstance(piece, Line):
+            if isinstance(piece, LauncherLine):
                 self._print(piece)
                 continue
             fd, data = piece.output.fd, piece.output.text.encode("latin-1")
             source = self._sources.setdefault((piece.node, fd), object())
             self._writers[fd].put(data, source, prefix=f"[{piece.node}] ".encode())
 
-    def _print(self, line: Line) -> None:
+    def _print(self, line: LauncherLine) -> None:
         topic = Topic.WARN if line.is_warning else Topic.NEWS
         self._consoles[line.name].log(LogLine(topic, line.text), time.monotonic())

@@ -31,7 +31,17 @@ from rdzv.node.output.marks import Marked, Splitter
 from rdzv.node.ssh import course
 from rdzv.node.ssh.backlog import Backlog
 from rdzv.node.ssh.host_files import BoundedLog, HostFiles
-from rdzv.node.ssh.protocol import SILENT_S, Ended, Identity, Launch, Order, Output, Running, encode, order_of
+from rdzv.node.ssh.protocol import (
+    SILENT_S,
+    JobIdentity,
+    LauncherEnd,
+    LinkCommand,
+    Running,
+    ShimTask,
+    WorkerBytes,
+    encode,
+    order_of,
+)
 from rendezvousd.common import aio
 
 CHUNK_BYTES = 64 << 10
@@ -52,7 +62,7 @@ def socket_prefix() -> str:
     return f"rdzv-shim-{os.getuid()}-"
 
 
-def socket_name(job: Identity, node_name: str) -> str:
+def socket_name(job: JobIdentity, node_name: str) -> str:
     return socket_prefix() + hashlib.sha256(os.fsencode(f"{job.key} {node_name}")).hexdigest()[:32]
 
 
@@ -63,19 +73,19 @@ def is_own_user(peer: socket.socket) -> bool:
 
 
 def main() -> NoReturn:
-    """Run the `Launch` on stdin. The argument is the descriptor of the listening socket."""
+    """Run the `ShimTask` on stdin. The argument is the descriptor of the listening socket."""
     # systemd ends a session with SIGTERM and SIGHUP at once. The launcher and its workers inherit this.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    launch = msgspec.convert(json.load(sys.stdin), Launch)
+    launch = msgspec.convert(json.load(sys.stdin), ShimTask)
     aio.run(_run(launch, socket.socket(fileno=int(sys.argv[1]))))
 
 
-async def _run(launch: Launch, listener: socket.socket) -> NoReturn:
+async def _run(launch: ShimTask, listener: socket.socket) -> NoReturn:
     await Shim(launch).run(listener)
 
 
 class Shim:
-    def __init__(self, launch: Launch) -> None:
+    def __init__(self, launch: ShimTask) -> None:
         self._launch = launch
         self._files = HostFiles(launch.job, launch.node_name)
         self._loop = asyncio.get_running_loop()
@@ -122,7 +132,7 @@ class Shim:
         if self._log is not None:
             self._log.close()
             await asyncio.sleep(0)  # for its warning
-        ended = Ended(
+        ended = LauncherEnd(
             job=self._launch.job,
             code=code,
             unix_s=time.time(),
@@ -151,7 +161,7 @@ class Shim:
         elif self._is_collected and not is_lasting:
             self._files.forget_end()
 
-    def _store(self, ended: Ended) -> None:
+    def _store(self, ended: LauncherEnd) -> None:
         try:
             self._files.write_end(ended)
         except OSError as error:
@@ -184,7 +194,7 @@ class Shim:
                 self._followers.discard(writer)
                 self._changed.set()
 
-    def _obey(self, order: Order) -> None:
+    def _obey(self, order: LinkCommand) -> None:
         self._ordered_at = time.monotonic()
         if order.receipt is not None and order.receipt.pid == self._launcher.pid:
             self._backlog.confirm(order.receipt.number)
@@ -209,7 +219,7 @@ class Shim:
             self._last_kinds.add(piece.kind)
         if self._log is not None:
             self._log.put(piece if isinstance(piece, bytes) else _for_log(piece))
-        line = self._backlog.add(Output(fd, piece.decode("latin-1")) if isinstance(piece, bytes) else piece)
+        line = self._backlog.add(WorkerBytes(fd, piece.decode("latin-1")) if isinstance(piece, bytes) else piece)
         for follower in self._followers:
             if follower.transport.get_write_buffer_size() <= BEHIND_BYTES:
                 follower.write(line)

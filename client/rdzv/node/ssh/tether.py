@@ -29,21 +29,23 @@ from rdzv.node.cli.command import digest_of
 from rdzv.node.schedulers.allocation import scheduler_job
 from rdzv.node.ssh import host_check, shim
 from rdzv.node.ssh.host_files import HostFiles
-from rdzv.node.ssh.protocol import BEAT_S, Beat, Host, Launch, Order, Request, encode, order_of
+from rdzv.node.ssh.protocol import BEAT_S, Beat, HostFacts, LinkCommand, ShimTask, TetherTask, encode, order_of
 
 
 def main(fields: dict[str, Any]) -> NoReturn:
     try:
-        Tether(msgspec.convert(fields, Request)).run()
+        Tether(msgspec.convert(fields, TetherTask)).run()
     except Exception:  # noqa: BLE001  it is printed, and the interpreter must not wait for the thread that reads stdin
         sys.excepthook(*sys.exc_info())
     os._exit(0)
 
 
 class Tether:
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: TetherTask) -> None:
         self._request = request
-        self._orders: queue.SimpleQueue[Order | None] = queue.SimpleQueue()  # None: the link or the launcher has ended
+        self._orders: queue.SimpleQueue[LinkCommand | None] = (
+            queue.SimpleQueue()
+        )  # None: the link or the launcher has ended
         self._sending = threading.Lock()
 
     def run(self) -> None:
@@ -83,7 +85,7 @@ class Tether:
             files.write_end(replace(ended, was_collected=True))
         self._send(encode(ended))
 
-    def _start_shim(self, order: Order, host: Host) -> None:
+    def _start_shim(self, order: LinkCommand, host: HostFacts) -> None:
         """Start the launcher, unless the node has one."""
         request = self._request
         options = order.start or []
@@ -92,7 +94,7 @@ class Tether:
             options = [*options, f"--rdzv-id={request.job.run_id}"]
         if order.daemon is not None:
             options = [*options, f"--rdzv-endpoint={Endpoint(*order.daemon)}"]
-        launch = Launch(
+        launch = ShimTask(
             job=request.job,
             node_name=request.node_name,
             folder=request.folder,

@@ -47,7 +47,7 @@ _SEARCH_PATH = re.compile(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Variables:
+class ForwardedVariables:
     patterns: tuple[str, ...]  # of --env
     imposed: dict[str, str]  # they replace those of a login
     offered: dict[str, str]  # they apply unless the login sets them, and only under the command's user name
@@ -61,7 +61,7 @@ def is_ours(name: str) -> bool:
     return name.startswith("PET_") or name in (credentials.TOKEN, *credentials.CONF.values())
 
 
-def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
+def select(environ: Mapping[str, str], patterns: Sequence[str]) -> ForwardedVariables:
     """Return what travels. `patterns`: of --env. Raises UsageError.
 
     Rule "Variables travel": A host gets all variables of the command, except those of a host, a login or a scheduler's
@@ -92,7 +92,7 @@ def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
             offered[name] = of_own_login[name] = value
     of_own_login.pop("SSH_CONNECTION", None)  # it is about the user's way to this machine
     settings = {name: digest_of(environ[name]) for name in (*offered, *left) if _is_setting(name, environ[name])}
-    return Variables(
+    return ForwardedVariables(
         patterns=tuple(filter(None, patterns)),
         imposed=imposed,
         offered=offered,
@@ -113,7 +113,7 @@ def named_in(texts: Iterable[str], names: Iterable[str], environ: Mapping[str, s
     return {name: digest_of(environ[name]) if name in environ else "" for name in sorted(found.intersection(names))}
 
 
-def missing(variables: Variables, named: Mapping[str, str]) -> list[str]:
+def missing(variables: ForwardedVariables, named: Mapping[str, str]) -> list[str]:
     """Return the settings that the script names and a host lacks. `named`: that host's result of `named_in`."""
     return [name for name, digest in named.items() if variables.settings[name] != digest]
 

@@ -11,7 +11,7 @@ _NAME_THE_JOB = ("rdzv_id", "rdzv_endpoint", "master_addr")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Course:
+class WrapProgress:
     running: int = 0  # launchers
     last_code: int | None = None  # of the launcher that ended last. None: there was none
     command_code: int | None = None  # None: the command runs
@@ -24,7 +24,7 @@ class Course:
         return self.running > 0 or self.last_code is not None or self.refused_code > 0
 
 
-def refusal(course: Course, options: Collection[str]) -> tuple[int, str] | None:
+def refusal(course: WrapProgress, options: Collection[str]) -> tuple[int, str] | None:
     """Return the exit code and the reason if another launcher must not start. `options`: ours, by dest."""
     if course.stopped_by:
         return 128 + course.stopped_by, "no further launch starts, because this node was stopped"
@@ -38,14 +38,14 @@ def refusal(course: Course, options: Collection[str]) -> tuple[int, str] | None:
     return None
 
 
-def after_stop(course: Course, number: int) -> Course:
+def after_stop(course: WrapProgress, number: int) -> WrapProgress:
     """Return the course after the first signal that stops this node. If it ends the wait for a launch in the
     background, the command's own code would report a success."""
     is_waiting = outcome(course) is not None
     return replace(course, stopped_by=number, command_code=128 + number if is_waiting else course.command_code)
 
 
-def outcome(course: Course) -> int | None:
+def outcome(course: WrapProgress) -> int | None:
     """Return the wrapper's exit code. None: it must wait. The failure of a launcher comes before the command's code,
     because parents change or drop it."""
     if course.running or course.command_code is None:

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.bare.wrapped import variables
 from rdzv.node.wrap import link
-from rdzv.node.wrap.settings import Settings
+from rdzv.node.wrap.settings import WrapSettings
 from rdzv.node.wrap.signals import Signals, exit_code
-from rdzv.node.wrap.translation import Request
+from rdzv.node.wrap.translation import ForeignLaunch
 from rendezvousd.common.exit_codes import USAGE
 
 NO_WRAPPER = (
@@ -24,7 +24,7 @@ NO_WRAPPER = (
 )
 
 
-class Refused(Exception):
+class LaunchRefused(Exception):
     """The launcher must not start."""
 
     def __init__(self, code: int, reason: str) -> None:
@@ -32,13 +32,13 @@ class Refused(Exception):
         self.code = code
 
 
-def escort(argv: Sequence[str], launch: Callable[[Request, Settings], int]) -> int:
-    """Call `launch` in a child. Return its exit code, in the child too. Raises Refused.
+def escort(argv: Sequence[str], launch: Callable[[ForeignLaunch, WrapSettings], int]) -> int:
+    """Call `launch` in a child. Return its exit code, in the child too. Raises LaunchRefused.
 
     `argv`: a descriptor that closes with the stand-in, the request, the script and its arguments.
     """
-    stand_in, request = int(argv[0]), Request(**json.loads(argv[1]), script=argv[2], args=tuple(argv[3:]))
-    settings = Settings(**variables.decoded(os.environ[variables.SETTINGS]))
+    stand_in, request = int(argv[0]), ForeignLaunch(**json.loads(argv[1]), script=argv[2], args=tuple(argv[3:]))
+    settings = WrapSettings(**variables.decoded(os.environ[variables.SETTINGS]))
     signals = Signals([*settings.stop_signals, *settings.other_signals])
     # DeepSpeed starts launchers on other hosts, and stops them itself.
     wrapper = _admitted(settings) if settings.host == link.this_host() else None
@@ -58,18 +58,18 @@ def escort(argv: Sequence[str], launch: Callable[[Request, Settings], int]) -> i
     return code
 
 
-def _admitted(settings: Settings) -> socket.socket:
-    """Return the connection to the wrapper. Raises Refused."""
+def _admitted(settings: WrapSettings) -> socket.socket:
+    """Return the connection to the wrapper. Raises LaunchRefused."""
     wrapper, reply = link.connect(settings.address), ""
     if wrapper is not None:
         link.send(wrapper, settings.secret)
         reply = link.receive(wrapper)
     if wrapper is None or not reply:
-        raise Refused(USAGE, NO_WRAPPER)
+        raise LaunchRefused(USAGE, NO_WRAPPER)
     code, _, reason = reply.partition(" ")
     if int(code):
         wrapper.close()
-        raise Refused(int(code), reason)
+        raise LaunchRefused(int(code), reason)
     return wrapper
 
 

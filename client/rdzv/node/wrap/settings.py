@@ -24,7 +24,7 @@ _OF_SCRIPT = ("module", "no_python", "run_path", "self_test")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class WrapSettings:
     """What each process of the command inherits, as JSON."""
 
     options: dict[str, str]  # ours, by dest
@@ -38,7 +38,7 @@ class Settings:
     ended_launches: str = ""  # a path on that host
 
 
-def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
+def settings_of(line: CommandLine, environ: Mapping[str, str]) -> WrapSettings:
     """Return the settings for this command line. Raises UsageError."""
     _check(line, environ)
     drains = drain_signals(line)
@@ -52,7 +52,7 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
         for dest, given in line.given.items()
         if given.source.startswith("--") and dest != "wrap"
     }
-    return Settings(
+    return WrapSettings(
         options=options,
         python=sys.executable,
         stop_signals=sorted(stops | drains),

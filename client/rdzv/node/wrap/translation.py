@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from rdzv.node.cli.arguments import Given
+from rdzv.node.cli.arguments import GivenText
 from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.rdzv_conf import split_pairs
 from rdzv.node.cli.rendezvous import MASTER
@@ -30,7 +30,7 @@ _MACRO = re.compile(r"\$(?:\{local_rank\}|local_rank(?![A-Za-z0-9_]))")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ForeignLaunch:
     """What the other launcher was asked to do."""
 
     launcher: Literal["torch", "deepspeed"]
@@ -42,7 +42,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class Translation:
     options: Mapping[str, str]  # by dest; a flag has "1"
     script: str
     args: tuple[str, ...]
@@ -61,20 +61,20 @@ class Launch:
         return [_spelled(dest) + ("" if dest in flags else f"={text}") for dest, text in self.options.items()]
 
 
-def translate(request: Request, ours: Mapping[str, str]) -> Launch:
+def translate(request: ForeignLaunch, ours: Mapping[str, str]) -> Translation:
     """Return the launch. Ours override theirs, because tools pass their defaults as if the user had given them. Raises
     UsageError."""
     theirs = _of_torch(request) if request.launcher == "torch" else _of_deepspeed(request)
     removed = {*ours, *(dest for given in ours for dest in _SUPERSEDES.get(given, ()))}
     options = {**{dest: text for dest, text in theirs.options.items() if dest not in removed}, **ours}
     if "rdzv_conf" in ours and "rdzv_conf" in theirs.options:
-        texts = (Given(it["rdzv_conf"], "--rdzv-conf") for it in (theirs.options, ours))
+        texts = (GivenText(it["rdzv_conf"], "--rdzv-conf") for it in (theirs.options, ours))
         keys = {key: value for text in texts for key, value in text.read(quoting(split_pairs))}
         options["rdzv_conf"] = ",".join(f"{key}={value}" for key, value in keys.items())
-    return Launch(options, theirs.script, theirs.args, theirs.notes)
+    return Translation(options, theirs.script, theirs.args, theirs.notes)
 
 
-def python_exec(request: Request, own_python: str, environ: Mapping[str, str]) -> str | None:
+def python_exec(request: ForeignLaunch, own_python: str, environ: Mapping[str, str]) -> str | None:
     """Return the value of PYTHON_EXEC with which workers run in the same Python as without --wrap. None: no change."""
     if environ.get("PYTHON_EXEC"):
         return None if request.launcher == "torch" else request.python  # DeepSpeed does not read it
@@ -83,7 +83,7 @@ def python_exec(request: Request, own_python: str, environ: Mapping[str, str]) -
     return None if theirs == own else request.python
 
 
-def _of_torch(request: Request) -> Launch:
+def _of_torch(request: ForeignLaunch) -> Translation:
     values = request.values
     # A default must stay unspoken: ours may differ, as for the run id, or may come from a variable.
     options = {
@@ -97,10 +97,10 @@ def _of_torch(request: Request) -> Launch:
         if not values.get("rdzv_endpoint"):
             options["master_port"] = _text(values.get("master_port") or MASTER.port)
     rank = () if values.get("use_env", True) else ("--local-rank=${local_rank}",)  # torch.distributed.launch
-    return Launch(options, request.script, (*rank, *request.args))
+    return Translation(options, request.script, (*rank, *request.args))
 
 
-def _of_deepspeed(request: Request) -> Launch:
+def _of_deepspeed(request: ForeignLaunch) -> Translation:
     values = {dest: _text(value) for dest, value in request.values.items() if value not in ("None", -1)}
     values = {dest: text for dest, text in values.items() if text}
     options = {dest: values[dest] for dest in _DEEPSPEED_SAME if dest in values}
@@ -110,7 +110,7 @@ def _of_deepspeed(request: Request) -> Launch:
     rank = () if "no_local_rank" in values else ("--local_rank=${local_rank}",)
     args = (_MACRO.sub(r"$\g<0>", arg) for arg in request.args)  # DeepSpeed has no macros, so they stay text
     notes = tuple(f"--{dest} of DeepSpeed has no effect under --wrap" for dest in unused)
-    return Launch(options, request.script, (*rank, *args), notes)
+    return Translation(options, request.script, (*rank, *args), notes)
 
 
 def _text(value: object) -> str:

@@ -21,8 +21,8 @@ from rdzv.bare.wrapped import variables
 from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.confines import swallowed_sigterm
 from rdzv.node.wrap import link, others
-from rdzv.node.wrap.course import Course, after_stop, outcome, refusal
-from rdzv.node.wrap.settings import ENDING, Settings, drain_signals, settings_of
+from rdzv.node.wrap.course import WrapProgress, after_stop, outcome, refusal
+from rdzv.node.wrap.settings import ENDING, WrapSettings, drain_signals, settings_of
 from rdzv.node.wrap.signals import Signals, exit_code
 from rendezvousd.common.memory_file import memory_file
 
@@ -78,10 +78,10 @@ def _start(
 
 class _Wrapper:
     def __init__(
-        self, settings: Settings, command: subprocess.Popen[bytes], listener: socket.socket, signals: Signals
+        self, settings: WrapSettings, command: subprocess.Popen[bytes], listener: socket.socket, signals: Signals
     ) -> None:
         self._settings, self._command, self._listener, self._signals = settings, command, listener, signals
-        self._course = Course(rehearses="rehearse" in settings.options)
+        self._course = WrapProgress(rehearses="rehearse" in settings.options)
         self._unknown: list[socket.socket] = []  # they have not sent the secret yet
         self._escorts: list[socket.socket] = []
         self._helpers: set[int] = set()  # they have run beside a launcher that ended before the command did

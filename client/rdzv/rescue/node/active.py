@@ -1,7 +1,4 @@
-"""The sockets to workers under `--rescue`, and the removal of rescues. Messages become facts, and orders messages.
-
-rdzv.node.agent.rescue has the decisions, and rdzv.rescue.worker.launcher_link the other end.
-"""
+"""The sockets to workers under `--rescue`, and the removal of rescues. Messages become facts, and orders messages."""
 
 from __future__ import annotations
 

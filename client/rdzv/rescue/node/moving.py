@@ -16,7 +16,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import NODE_LOST
 from rdzv.node.agent.rescue.resumes import sits_out
 from rdzv.node.launcher.worker_links import PLACE
-from rdzv.node.processes.ports import NoPort, Ports
+from rdzv.node.processes.ports import NoPort, StorePorts
 from rdzv.rescue.node.departure import Departure
 from rdzv.rescue.node.job_bucket import JobBucket
 from rdzv.rescue.node.mover_process import MoverProcess
@@ -192,7 +192,7 @@ class Moving:
             self._warn(f"no snapshot goes to a partner: master_port_range has fewer than {PORTS_MIN} ports")
             return 0
         try:
-            listener = Ports().listen(ports, address)
+            listener = StorePorts().listen(ports, address)
         except NoPort as why:
             self._warn(f"no snapshot goes to a partner: {why}")
             return 0

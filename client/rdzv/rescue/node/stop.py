@@ -112,14 +112,14 @@ class PlannedStop:
             self._step = self._pages.step()
             self._step_began_at = time.monotonic()
 
-    def _situation(self) -> stop_plan.Situation:
+    def _situation(self) -> stop_plan.StopSituation:
         """A node without its own notice plans as if its SIGTERM came now."""
         now = time.monotonic()
         drain = self.agent.drain
         group = self.agent.worker_group
         pages = self._pages.of_workers.values()
         assumed_s = sum(shard.end for shard in self._at_hand) / WRITE_BYTES_A_S
-        return stop_plan.Situation(
+        return stop_plan.StopSituation(
             notice_s=KILL_S if drain is None else min(drain.notice_s, drain.grace_s),
             waited_s=0.0 if drain is None else now - (self.agent.drain_until - drain.grace_s),
             step_s=max((max(page.step_s or 0.0, page.last_step_s) for page in pages), default=0.0),

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
 from rdzv.rescue.saved import listing, own_checkpoints
@@ -69,7 +69,7 @@ def remove(options: Namespace, printer: Printer) -> None:
 
 def export(options: Namespace, printer: Printer) -> None:
     if "://" in options.out:
-        raise Failure(ExitCode.USAGE, "OUT must be a path on this host")
+        raise CtlError(ExitCode.USAGE, "OUT must be a path on this host")
     with _failing("export", options.path), _exiting_on_signals(), _progress_bar() as advance:
         training = listing.training_at(options.path)
         record = training.record()
@@ -121,12 +121,12 @@ def _row(rescue: Rescue) -> list[str]:
 @contextmanager
 def _failing(verb: str, place: str) -> Iterator[None]:
     if "://" in place and not re.fullmatch(r"(s3|gs|az)://[^@?#]+", place):  # it may have a password
-        raise Failure(ExitCode.USAGE, "expected a path, or a URL with s3, gs or az and without credentials")
+        raise CtlError(ExitCode.USAGE, "expected a path, or a URL with s3, gs or az and without credentials")
     try:
         yield
     except (Refused, OSError, MemoryError) as error:
         line = f"cannot {verb} {place}: {str(error) or 'this host lacks the memory'}"
-        raise Failure(ExitCode.NOT_FOUND if isinstance(error, Missing) else ExitCode.FAILED, one_line(line)) from None
+        raise CtlError(ExitCode.NOT_FOUND if isinstance(error, Missing) else ExitCode.FAILED, one_line(line)) from None
 
 
 @contextmanager

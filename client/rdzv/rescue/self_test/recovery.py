@@ -25,7 +25,7 @@ import torch.distributed as dist
 
 import rdzv
 from rdzv.api.publishing import wait_for_gpu
-from rdzv.node.self_test.member import Facts, Member, backend_of, check_all_reduce, give_up, own_device, shared_file
+from rdzv.node.self_test.member import Facts, Tester, backend_of, check_all_reduce, give_up, own_device, shared_file
 from rdzv.node.self_test.report import FAILED, IN_PROCESS, OK, RESCUE, RESTART, SHARDS, SKIPPED, START_S, Row
 from rdzv.rescue.self_test import copying
 from rdzv.rescue.storage.places.folder import Folder
@@ -35,7 +35,7 @@ ELEMENTS = 1 << 20  # of the all-reduce, 4 bytes each
 STEPS = 4  # before the kill that is followed by a rescue
 
 
-class Recovery(Member):
+class Recovery(Tester):
     """One worker's part of the recoveries."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from rdzv.rescue.storage.places import disk, place
 from rdzv.rescue.storage.places.folder import Folder, stamp_of, stems_in
 from rdzv.rescue.worker import job
 from rdzv.rescue.worker.files import places
-from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.files.places import Absent
 from rdzv.rescue.worker.stores.slots import bringing, remote
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
@@ -31,7 +31,7 @@ class Records:
     """The result of a search on one rank. Only rank 0 has any records."""
 
     present: job.Job  # with the trainings that its launcher could not list
-    away: Away
+    away: Absent
     by_stem: dict[Path, dict[str, Any]] = field(default_factory=dict)
     own_places: set[Path] = field(default_factory=set)  # those of the training's output folder
     old_names: dict[Path, str] = field(default_factory=dict)  # of output folders; see `places.copied_along`

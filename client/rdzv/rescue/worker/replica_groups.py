@@ -16,7 +16,7 @@ REPLICAS_MAX = 8  # of one shard in a large job. They get each other's small sta
 COPIERS_MAX = 64  # among which the common tensors are divided
 
 
-class Place(NamedTuple):
+class NodeRank(NamedTuple):
     node: int
     local_rank: int
     local_size: int
@@ -33,7 +33,7 @@ class Profile(NamedTuple):
     may_heal: bool
     is_portable: bool
     is_apart: bool
-    place: Place
+    place: NodeRank
 
 
 class Ballot(NamedTuple):
@@ -49,7 +49,7 @@ class Ballot(NamedTuple):
     may_heal: bool  # a majority may replace its chunks
     is_portable: bool  # another number of ranks could load its shards
     is_apart: bool  # no other rank has its small state
-    place: Place
+    place: NodeRank
 
     @property
     def marks(self) -> frozenset[int]:

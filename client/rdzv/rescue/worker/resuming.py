@@ -40,8 +40,8 @@ from rdzv.rescue.worker.identity import deletion
 from rdzv.rescue.worker.identity.record import write_now
 from rdzv.rescue.worker.records_search import Records
 from rdzv.rescue.worker.stores.slots import bringing
+from rdzv.rescue.worker.stores.slots.filler import Start
 from rdzv.rescue.worker.stores.slots.finding import Resumed, Search
-from rdzv.rescue.worker.stores.slots.keeper import Start
 from rdzv.rescue.worker.stores.slots.later import Later
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange

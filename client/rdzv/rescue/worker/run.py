@@ -73,7 +73,7 @@ from rdzv.rescue.worker.setups import Setup
 from rdzv.rescue.worker.step_contents import StepContents
 from rdzv.rescue.worker.stores.gpu import Gpu
 from rdzv.rescue.worker.stores.slots import reporter
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller, Start
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.store import SlotStore
 from rdzv.rescue.worker.stores.slots.writes import Target
@@ -571,19 +571,19 @@ class Run:
     def _write_at_failure(self, state_bytes: int) -> None:
         self._replace_store(lambda: SurvivorStore(self.folder, self._ranks, state_bytes, self._gpu))
 
-    def _new_keeper(self, tickets: int = 1) -> SlotKeeper:
+    def _new_filler(self, tickets: int = 1) -> SlotFiller:
         files = Files(str(self.folder.stem), is_local=not self.is_shared)
-        return SlotKeeper(files, slots.of_this_worker(), self._copied, self._ranks, self._start, tickets)
+        return SlotFiller(files, slots.of_this_worker(), self._copied, self._ranks, self._start, tickets)
 
     def _copy_each_step(self) -> None:
         """Raises NoRoom on all ranks."""
         raise NotImplementedError
 
-    def _copy_with(self, keeper: SlotKeeper, **options: Any) -> None:
+    def _copy_with(self, filler: SlotFiller, **options: Any) -> None:
         """`options`: those of `SlotStore`."""
-        keeper.require_slots()
+        filler.require_slots()
         self.record.update(has_shards=True)
-        self._replace_store(lambda: SlotStore(self.folder, self._ranks, keeper, **options))
+        self._replace_store(lambda: SlotStore(self.folder, self._ranks, filler, **options))
 
     def _replace_store(self, make: Callable[[], Store]) -> None:
         old, self.store = self.store, make()

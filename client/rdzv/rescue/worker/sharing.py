@@ -20,7 +20,7 @@ from torch import Tensor
 from rdzv.rescue.worker.guards import replicas
 from rdzv.rescue.worker.guards.replicas import Checksums, ReplicaVote, Writes
 from rdzv.rescue.worker.identity import fingerprints
-from rdzv.rescue.worker.replica_groups import Ballot, Place, Profile, Seat, seats
+from rdzv.rescue.worker.replica_groups import Ballot, NodeRank, Profile, Seat, seats
 from rdzv.rescue.worker.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange, shards
 from rdzv.state.changes import checksums
@@ -115,8 +115,8 @@ def survey(large: Mapping[Key, Tensor], *, per_rank: Collection[str], is_apart: 
     )
 
 
-def place_on_node() -> Place:
-    return Place(*(int(os.environ.get(name, "1")) for name in ("GROUP_RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")))
+def place_on_node() -> NodeRank:
+    return NodeRank(*(int(os.environ.get(name, "1")) for name in ("GROUP_RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")))
 
 
 def conclude(

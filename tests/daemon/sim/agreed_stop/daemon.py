@@ -123,7 +123,7 @@ class Link:
     def __init__(self, world: StopWorld, node: Launcher, wants: pb.Spec) -> None:
         self._world, self._node = world, node
         self._specs = read_spec(wants, Timing(), LIMITS)
-        self._identity = convert.Identity(run_id=RUN_ID, node_uid=node.name, node_name=node.name, spec=wants)
+        self._identity = convert.LauncherIdentity(run_id=RUN_ID, node_uid=node.name, node_name=node.name, spec=wants)
         self.outdated = False  # the daemon has something new for the node
         self._up: deque[pb.NodeReport] = deque()
         self._down: deque[pb.DesiredState] = deque()

@@ -16,9 +16,9 @@ from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
 from rdzv.operator.command_line import parse, parser
 from rdzv.operator.durations import duration
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer, fitted
-from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
+from rdzv.operator.topics import CAUSES, REMEDIES, Heading, remedy
 from rdzv.rescue.saved.listing import Rescue
 from rendezvousd.common.values import parse_duration
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -44,7 +44,7 @@ def test_the_schema_of_json_output_is_documented() -> None:
 
 def test_each_answer_has_a_section_in_the_manual() -> None:
     headings = re.findall(r"^## (.+)$", (ROOT / "docs/troubleshooting/job-does-not-train.md").read_text(), re.MULTILINE)
-    assert {heading.lower().replace(" ", "-") for heading in headings} == set(Topic)
+    assert {heading.lower().replace(" ", "-") for heading in headings} == set(Heading)
 
 
 def test_each_cause_of_a_break_has_a_section_and_a_remedy() -> None:
@@ -55,7 +55,7 @@ def test_each_cause_of_a_break_has_a_section_and_a_remedy() -> None:
 
 
 @pytest.mark.parametrize("topic", [topic for topic, text in REMEDIES.items() if "{job}" in text])
-def test_a_run_id_in_a_remedy_is_quoted_for_the_shell(topic: Topic) -> None:
+def test_a_run_id_in_a_remedy_is_quoted_for_the_shell(topic: Heading) -> None:
     text = remedy(topic, job="$(touch x) y", node="n")
     assert text.count("'$(touch x) y'") == REMEDIES[topic].count("{job}")
 
@@ -76,7 +76,7 @@ def test_each_exit_code_is_documented() -> None:
     ],
 )
 def test_a_wrong_command_is_explained_in_one_line(arguments: list[str], wanted: str) -> None:
-    with pytest.raises(Failure) as caught:
+    with pytest.raises(CtlError) as caught:
         parse(arguments, {})
     assert caught.value.code is ExitCode.USAGE
     assert wanted in caught.value.text
@@ -152,7 +152,7 @@ def test_a_text_of_another_job_does_not_control_the_terminal(capsys: pytest.Capt
     assert capsys.readouterr().out == f"NODE\n{shown}\n{shown}\n12:00:00  {shown}\n"
     Printer("table").text(evil)  # tracebacks have several lines
     assert capsys.readouterr().out == shown.replace("\\n", "\n") + "\n"
-    assert Failure(ExitCode.NOT_FOUND, evil).text == shown.replace("\\n", "\n")
+    assert CtlError(ExitCode.NOT_FOUND, evil).text == shown.replace("\\n", "\n")
 
 
 def test_the_full_screen_has_no_control_characters_of_a_job(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ import pytest
 from rdzv.operator import command_line
 from rdzv.operator.diagnosis import Facts, why_job, why_node
 from rdzv.operator.records import Cause, Event, Job, Node, Progress
-from rdzv.operator.topics import Topic
+from rdzv.operator.topics import Heading
 
 JOB = Job(
     id="job", uid="u", state="waiting", explain="the daemon's line", waits_for="", left_s=None, spares_explain="",
@@ -45,28 +45,28 @@ def event(kind: str, number: int = 0, why: str = "", unix_s: float = 0) -> Event
     )  # fmt: skip
 
 
-CASES: dict[Topic, list[Facts]] = {
-    Topic.TOO_FEW: [
+CASES: dict[Heading, list[Facts]] = {
+    Heading.TOO_FEW: [
         facts(waits_for="nodes"),
         facts(waits_for="nodes", explain_kind="no-segment"),
         facts(state="failed", last_break=cause("join-timeout")),
     ],
-    Topic.SIMILAR_IDS: [
+    Heading.SIMILAR_IDS: [
         replace(
             facts(waits_for="nodes", round=0),
             others=[msgspec.structs.replace(JOB, id="jbo", waits_for="nodes", round=0, node_count=1)],
         )
     ],
-    Topic.OPTIONS: [
+    Heading.OPTIONS: [
         replace(facts(waits_for="nodes"), events=[event("node-refused")]),
         replace(facts(state="failed", last_break=cause("join-timeout")), events=[event("node-refused")]),
     ],
-    Topic.CORDONED: [
+    Heading.CORDONED: [
         facts(waits_for="nodes", cordoned_hosts={"gpu-1": "new disk", "gpu-2": ""}),
         facts(state="not-served", cordoned_hosts={"gpu-1": "new disk"}),
         facts(state="failed", last_break=cause("join-timeout"), cordoned_hosts={"gpu-1": "new disk"}),
     ],
-    Topic.TOKEN: [
+    Heading.TOKEN: [
         replace(it, refused=[("10.0.0.7", "it has no token", 5.0)])
         for it in (
             facts(waits_for="nodes"),
@@ -74,43 +74,46 @@ CASES: dict[Topic, list[Facts]] = {
             facts(state="failed", last_break=cause("join-timeout")),
         )
     ],
-    Topic.ASKED: [replace(facts(waits_for="nodes"), events=[event("node-removed")])],
-    Topic.SAME_ID: [facts(waits_for="nodes", kept_out=["node c waits"]), facts(state="running", kept_out=["c waits"])],
-    Topic.LOST: [replace(facts(waits_for="nodes"), events=[event("node-lost")]), facts(waits_for="lost-nodes")],
-    Topic.WORKER: [facts(state="failed", last_break=cause("worker-failed"))],
-    Topic.OUTAGE: [facts(waits_for="ready", outage="3 tries have failed", last_break=cause("worker-failed"))],
-    Topic.SHORT: [facts(state="failed", last_break=cause("short-rounds"))],
-    Topic.HANG: [facts(state="failed", last_break=cause("worker-hung"))],
-    Topic.UNREACHABLE: [
+    Heading.ASKED: [replace(facts(waits_for="nodes"), events=[event("node-removed")])],
+    Heading.SAME_ID: [
+        facts(waits_for="nodes", kept_out=["node c waits"]),
+        facts(state="running", kept_out=["c waits"]),
+    ],
+    Heading.LOST: [replace(facts(waits_for="nodes"), events=[event("node-lost")]), facts(waits_for="lost-nodes")],
+    Heading.WORKER: [facts(state="failed", last_break=cause("worker-failed"))],
+    Heading.OUTAGE: [facts(waits_for="ready", outage="3 tries have failed", last_break=cause("worker-failed"))],
+    Heading.SHORT: [facts(state="failed", last_break=cause("short-rounds"))],
+    Heading.HANG: [facts(state="failed", last_break=cause("worker-hung"))],
+    Heading.UNREACHABLE: [
         facts(waits_for="nodes", last_break=cause("network")),
         facts(state="running", last_break=cause("network"), nodes=[node("b", "cooling down")]),
         facts(state="running", last_break=cause("network"), round_age_s=5),
     ],
-    Topic.STORE: [facts(waits_for="nodes", last_break=cause("store-lost"))],
-    Topic.SITS_OUT: [facts(state="running", nodes=[node("a", "running"), node("b", "cooling down")])],
-    Topic.UNFIT: [
+    Heading.STORE: [facts(waits_for="nodes", last_break=cause("store-lost"))],
+    Heading.SITS_OUT: [facts(state="running", nodes=[node("a", "running"), node("b", "cooling down")])],
+    Heading.UNFIT: [
         facts(state="running", nodes=[node("a", "running"), node("b", "unfit")]),
         facts(waits_for="nodes", nodes=[node("b", "unfit")]),
         facts(waits_for="stopping", explain_kind="health-checks"),
     ],
-    Topic.JOINS: [facts(state="running", nodes=[node("a", "running"), node("b", "spare")])],
-    Topic.BUSY: [facts(state="running", busy="on b, rank 1"), facts(waits_for="stopping", busy="on b, rank 1")],
-    Topic.STOPPING: [facts(waits_for="stopping", nodes=[node("b", "stopping")])],
-    Topic.NOT_READY: [facts(waits_for="ready")],
-    Topic.LEASE: [facts(waits_for="worker-lease")],
-    Topic.LAST_CALL: [facts(waits_for="last-call")],
-    Topic.DAEMON: [facts(waits_for="daemon")],
-    Topic.FOLDER: [replace(facts("No space left on device", state="running"), backend="folder")],
-    Topic.BACKEND: [facts("etcd has no quorum", waits_for="nodes"), facts("etcd has no quorum", state="running")],
-    Topic.SPARE: [facts(state="running", spares_explain="job 'job' is full")],
-    Topic.RUNNING: [facts(state="running"), facts(state="running", last_break=cause("network"))],
-    Topic.ENDED: [facts(state="succeeded"), facts(state="closed")],
-    Topic.NOT_SERVED: [facts(state="not-served")],
+    Heading.JOINS: [facts(state="running", nodes=[node("a", "running"), node("b", "spare")])],
+    Heading.BUSY: [facts(state="running", busy="on b, rank 1"), facts(waits_for="stopping", busy="on b, rank 1")],
+    Heading.STOPPING: [facts(waits_for="stopping", nodes=[node("b", "stopping")])],
+    Heading.NOT_READY: [facts(waits_for="ready")],
+    Heading.LEASE: [facts(waits_for="worker-lease")],
+    Heading.LAST_CALL: [facts(waits_for="last-call")],
+    Heading.DAEMON: [facts(waits_for="daemon")],
+    Heading.FOLDER: [replace(facts("No space left on device", state="running"), backend="folder")],
+    Heading.BACKEND: [facts("etcd has no quorum", waits_for="nodes"), facts("etcd has no quorum", state="running")],
+    Heading.SPARE: [facts(state="running", spares_explain="job 'job' is full")],
+    Heading.RUNNING: [facts(state="running"), facts(state="running", last_break=cause("network"))],
+    Heading.ENDED: [facts(state="succeeded"), facts(state="closed")],
+    Heading.NOT_SERVED: [facts(state="not-served")],
 }
 
 
 @pytest.mark.parametrize("topic", CASES)
-def test_each_trouble_has_its_answer(topic: Topic) -> None:
+def test_each_trouble_has_its_answer(topic: Heading) -> None:
     for case in CASES[topic]:
         found = why_job(case)
         assert found.topic == topic, found
@@ -120,7 +123,7 @@ def test_each_trouble_has_its_answer(topic: Topic) -> None:
 
 
 def test_every_topic_is_an_answer() -> None:
-    assert set(Topic) - set(CASES) == {Topic.NO_DAEMON}
+    assert set(Heading) - set(CASES) == {Heading.NO_DAEMON}
 
 
 def test_workers_that_fail_on_every_start_are_told_from_a_single_failure() -> None:
@@ -133,36 +136,36 @@ def test_workers_that_fail_on_every_start_are_told_from_a_single_failure() -> No
         )
     ]
     runs = facts(state="running", round_age_s=4, last_break=cause("worker-failed", "rank 1 on b exited with code 1"))
-    assert why_job(replace(runs, events=broken[-2:])).topic == Topic.RUNNING
+    assert why_job(replace(runs, events=broken[-2:])).topic == Heading.RUNNING
     found = why_job(replace(runs, events=broken))
-    assert found.topic == Topic.WORKER
+    assert found.topic == Heading.WORKER
     assert "(3 rounds in a row broke soon after their start, always on b)" in found.text
     recovered = facts(state="running", round_age_s=4000, last_break=runs.job.last_break)
-    assert why_job(replace(recovered, events=broken)).topic == Topic.RUNNING
+    assert why_job(replace(recovered, events=broken)).topic == Heading.RUNNING
 
 
 @pytest.mark.parametrize(
     ("kind", "topic"),
     [
-        ("node-lost", Topic.LOST),
-        ("node-refused", Topic.OPTIONS),
-        ("node-left", Topic.ASKED),
-        ("node-removed", Topic.ASKED),
+        ("node-lost", Heading.LOST),
+        ("node-refused", Heading.OPTIONS),
+        ("node-left", Heading.ASKED),
+        ("node-removed", Heading.ASKED),
     ],
 )
-def test_a_node_that_has_gone_is_explained(kind: str, topic: Topic) -> None:
+def test_a_node_that_has_gone_is_explained(kind: str, topic: Heading) -> None:
     assert why_node(replace(facts(), events=[event(kind)]), "b").topic == topic
 
 
 @pytest.mark.parametrize("name", ["lr 0.1 (v2)", "$(echo x)", "it's {job}", "-x"])
 def test_a_suggested_command_can_be_copied_into_a_shell(name):
-    [runs, *_] = CASES[Topic.RUNNING]
+    [runs, *_] = CASES[Heading.RUNNING]
     command = why_job(replace(runs, job=msgspec.structs.replace(runs.job, id=name))).todo.rpartition("rdzvctl ")[2]
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {command}"], text=True).splitlines()
     assert command_line.parse(words, {}).job == name
 
 
-@pytest.mark.parametrize(("kind", "topic"), [("stall", Topic.HANG), ("wait", Topic.RUNNING), ("", Topic.RUNNING)])
+@pytest.mark.parametrize(("kind", "topic"), [("stall", Heading.HANG), ("wait", Heading.RUNNING), ("", Heading.RUNNING)])
 def test_a_hang_is_suspected_only_after_the_alert_of_a_stall(kind, topic):
     progress = Progress(workers=1, step=7, idle_s=3500, step_s=0.2, phase="", facts={})
     nodes = [msgspec.structs.replace(node("a", "running"), progress=progress)]
@@ -188,7 +191,7 @@ def test_a_job_that_trains_after_an_outage_does_not_fail_on_every_start():
         nodes=[msgspec.structs.replace(node("b", "running"), progress=progress)],
     )
     found = why_job(replace(trains, events=[event("round-broke", number, "worker-failed") for number in (1, 2)]))
-    assert found.topic == Topic.RUNNING
+    assert found.topic == Heading.RUNNING
     assert "next try" not in found.text
 
 
@@ -222,7 +225,7 @@ def test_a_job_that_has_replaced_a_suspect_runs_and_both_answers_have_its_standi
         assert "scale" not in answer.todo
 
 
-@pytest.mark.parametrize(("round_age_s", "topic"), [(5, Topic.WORKER), (30, Topic.RUNNING)])
+@pytest.mark.parametrize(("round_age_s", "topic"), [(5, Heading.WORKER), (30, Heading.RUNNING)])
 def test_workers_no_longer_fail_on_every_start_when_they_have_trained_for_longer(round_age_s, topic):
     progress = Progress(workers=2, step=7, idle_s=0.1, step_s=1.0, phase="", facts={})
     member = msgspec.structs.replace(node("b", "running"), progress=progress)

@@ -12,7 +12,7 @@ from rdzv.net.arbiters import format_place
 from rdzv.net.job_notes import Note, NoteFile
 from rdzv.operator import finding
 from rdzv.operator.command_line import parse
-from rdzv.operator.failures import Failure
+from rdzv.operator.failures import CtlError
 
 DEFAULT = "localhost:29400"
 MINE = Note(run_id="mine", endpoint="127.0.0.1:4001", is_own=True, token="made-up")
@@ -74,7 +74,7 @@ def test_the_daemon_of_a_command(find, command, notes, served, expected):
     ],
 )
 def test_rdzvctl_does_not_guess(find, command, notes, served, text):
-    with pytest.raises(Failure, match=text):
+    with pytest.raises(CtlError, match=text):
         find(command, notes, served)
 
 

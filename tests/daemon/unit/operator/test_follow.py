@@ -10,7 +10,7 @@ import pytest
 
 from rdzv.operator import follow, show
 from rdzv.operator.client import Disconnected
-from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.failures import CtlError, ExitCode
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 
@@ -18,7 +18,7 @@ class Daemons:
     """Answers each call of WatchEvents with the next of these lists of events, or with a failure. All but the last list
     end in a broken connection."""
 
-    def __init__(self, *answers: list[pb.JobEvent] | Failure, have_memory: bool = True) -> None:
+    def __init__(self, *answers: list[pb.JobEvent] | CtlError, have_memory: bool = True) -> None:
         self.answers = list(answers)
         self.have_memory = have_memory
 
@@ -28,7 +28,7 @@ class Daemons:
     def stream(self, method: str, request: Any, reply: type[pb.JobEvent]) -> Iterator[pb.JobEvent]:
         assert (method, reply) == ("WatchEvents", pb.JobEvent)
         answer = self.answers.pop(0)
-        if isinstance(answer, Failure):
+        if isinstance(answer, CtlError):
             raise answer
         yield from (it for it in answer if (it.job_uid, it.seq) > (request.job_uid, request.after_seq))
         if self.answers:
@@ -52,12 +52,12 @@ def test_each_event_of_all_jobs_is_told_once(clock_ms: int, monkeypatch: pytest.
 
 def test_a_daemon_that_was_restarted_without_its_memory_is_followed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "RETRY_S", 0.0)
-    away = Failure(ExitCode.UNREACHABLE, "no daemon answers")
-    unknown = Failure(ExitCode.NOT_FOUND, "there is no job a")  # its nodes have not come back yet
+    away = CtlError(ExitCode.UNREACHABLE, "no daemon answers")
+    unknown = CtlError(ExitCode.NOT_FOUND, "there is no job a")  # its nodes have not come back yet
     before, after = [event("a", 1), event("a", 2)], [event("a", 1, text="back"), event("a", 2, text="round 2")]
     daemons: Any = Daemons(before, away, away, unknown, after, have_memory=False)
     assert [it.text for it in follow.read(daemons, "a", follow=True)] == ["a 1", "a 2", "back", "round 2"]
-    with pytest.raises(Failure, match="there is no job"):
+    with pytest.raises(CtlError, match="there is no job"):
         next(follow.read(Daemons(unknown, before), "a", follow=True))  # type: ignore[arg-type]
 
 
@@ -66,7 +66,7 @@ def test_recorded_events_are_read_again_after_a_failover(monkeypatch: pytest.Mon
     daemons: Any = Daemons([event("a", 1)], [event("a", 1), event("a", 2)])
     assert [it.text for it in show.read_events(daemons, "a")] == ["a 1", "a 2"]
     monkeypatch.setattr(show, "FAILOVER_S", 0.0)
-    with pytest.raises(Failure, match="the daemon is away"):  # rdzvctl prints a failure without a traceback
+    with pytest.raises(CtlError, match="the daemon is away"):  # rdzvctl prints a failure without a traceback
         show.read_events(Daemons([event("a", 1)], []), "a")  # type: ignore[arg-type]
 
 

@@ -59,7 +59,7 @@ def watermark_through_the_launcher(message: pb.JobWatermark) -> pb.JobWatermark:
 
 
 def _reported(report: NodeReport) -> pb.NodeReport:
-    identity = node.Identity(run_id="job", node_uid="n", node_name="n", spec=pb.Spec())
+    identity = node.LauncherIdentity(run_id="job", node_uid="n", node_name="n", spec=pb.Spec())
     return node.node_state(identity, report, address="h", age_ms=lambda _: 0)
 
 

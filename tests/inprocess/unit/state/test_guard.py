@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv.inprocess.meeting import Place, StepPhase, Verdict, meet
+from rdzv.inprocess.meeting import MeetingResult, RankPosition, StepPhase, meet
 from rdzv.state.guard import Outcome, StepGuard
 
 
@@ -47,27 +47,55 @@ def test_an_optimizer_that_was_interrupted_tears_the_state():
 @pytest.mark.parametrize(
     ("one", "other", "verdict"),
     [
-        (Place(StepPhase.COMMIT, 3, 999), Place(StepPhase.COMMIT, 3), Verdict.MET),
-        (Place(StepPhase.COMMIT, 3), Place(StepPhase.COMMIT, 4), Verdict.APART),
-        (Place(StepPhase.COMMIT, 3), Place(StepPhase.BEGIN, 3), Verdict.APART),
-        (Place(StepPhase.BEGIN, 3), Place(StepPhase.END, 3), Verdict.APART),
-        (Place(StepPhase.END, 3), Place(StepPhase.ELSEWHERE, 3), Verdict.APART),
-        (Place(StepPhase.ELSEWHERE, 3), Place(StepPhase.ELSEWHERE, 9), Verdict.AGAIN),
-        (Place(StepPhase.BASE, 3, 999), Place(StepPhase.ELSEWHERE, 0), Verdict.AGAIN),  # it receives a large state
-        (Place(StepPhase.BEGIN, 3), Place(StepPhase.ELSEWHERE, 3), Verdict.AGAIN),
-        (Place(StepPhase.BEGIN, 3, 999), Place(StepPhase.ELSEWHERE, 3), Verdict.WAIVED),
-        (Place(StepPhase.COMMIT, 3, 1, False, {7: 1}), Place(StepPhase.ELSEWHERE, 2, 0, False, {7: 2}), Verdict.APART),
+        (RankPosition(StepPhase.COMMIT, 3, 999), RankPosition(StepPhase.COMMIT, 3), MeetingResult.MET),
+        (RankPosition(StepPhase.COMMIT, 3), RankPosition(StepPhase.COMMIT, 4), MeetingResult.APART),
+        (RankPosition(StepPhase.COMMIT, 3), RankPosition(StepPhase.BEGIN, 3), MeetingResult.APART),
+        (RankPosition(StepPhase.BEGIN, 3), RankPosition(StepPhase.END, 3), MeetingResult.APART),
+        (RankPosition(StepPhase.END, 3), RankPosition(StepPhase.ELSEWHERE, 3), MeetingResult.APART),
+        (RankPosition(StepPhase.ELSEWHERE, 3), RankPosition(StepPhase.ELSEWHERE, 9), MeetingResult.AGAIN),
         (
-            Place(StepPhase.COMMIT, 3, 1, False, {7: 1}),
-            Place(StepPhase.ELSEWHERE, 2, 0, False, {7: 1, 8: 2}),
-            Verdict.AGAIN,
+            RankPosition(StepPhase.BASE, 3, 999),
+            RankPosition(StepPhase.ELSEWHERE, 0),
+            MeetingResult.AGAIN,
+        ),  # it receives a large state
+        (RankPosition(StepPhase.BEGIN, 3), RankPosition(StepPhase.ELSEWHERE, 3), MeetingResult.AGAIN),
+        (RankPosition(StepPhase.BEGIN, 3, 999), RankPosition(StepPhase.ELSEWHERE, 3), MeetingResult.WAIVED),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 1, False, {7: 1}),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, False, {7: 2}),
+            MeetingResult.APART,
         ),
-        (Place(StepPhase.COMMIT, 3, 1, False, {7: 2}), Place(StepPhase.ELSEWHERE, 2, 0, False, {7: 1}), Verdict.AGAIN),
-        (Place(StepPhase.COMMIT, 3, 11, True), Place(StepPhase.ELSEWHERE, 2), Verdict.APART),
-        (Place(StepPhase.COMMIT, 3, 11, True), Place(StepPhase.ELSEWHERE, 2, 0, True), Verdict.AGAIN),
-        (Place(StepPhase.COMMIT, 3, 121, True), Place(StepPhase.ELSEWHERE, 2, 0, True), Verdict.APART),
-        (Place(StepPhase.COMMIT, 3, 1, True, {7: 1}), Place(StepPhase.ELSEWHERE, 2, 0, True, {7: 2}), Verdict.AGAIN),
-        (Place(StepPhase.COMMIT, 3, 11, True, {7: 1}), Place(StepPhase.ELSEWHERE, 2, 0, True, {7: 2}), Verdict.APART),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 1, False, {7: 1}),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, False, {7: 1, 8: 2}),
+            MeetingResult.AGAIN,
+        ),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 1, False, {7: 2}),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, False, {7: 1}),
+            MeetingResult.AGAIN,
+        ),
+        (RankPosition(StepPhase.COMMIT, 3, 11, True), RankPosition(StepPhase.ELSEWHERE, 2), MeetingResult.APART),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 11, True),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, True),
+            MeetingResult.AGAIN,
+        ),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 121, True),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, True),
+            MeetingResult.APART,
+        ),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 1, True, {7: 1}),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, True, {7: 2}),
+            MeetingResult.AGAIN,
+        ),
+        (
+            RankPosition(StepPhase.COMMIT, 3, 11, True, {7: 1}),
+            RankPosition(StepPhase.ELSEWHERE, 2, 0, True, {7: 2}),
+            MeetingResult.APART,
+        ),
     ],
 )
 def test_ranks_wait_for_each_other_only_while_they_may_make_the_same_step(one, other, verdict):

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from rdzv.bare import proc_tree
-from rdzv.node.processes.facts import SpawnFailed, WorkerExited
+from rdzv.node.processes.facts import WorkerExited, WorkerSpawnError
 from tests.support.e2e.processes_harness import cmdline, marked, until
 from tests.support.e2e.zygote_node import WarmNode, warm
 
@@ -88,7 +88,7 @@ def test_one_that_dies_or_hangs_costs_no_worker(tmp_path: Path) -> None:
             await until(lambda: n.supervisor.alive() == 2, "the worker is ordered")
             assert await n.supervisor.stop(grace_s=0.2) == 0
             await asyncio.wait({late})
-            assert isinstance(late.exception(), SpawnFailed)
+            assert isinstance(late.exception(), WorkerSpawnError)
             await n.supervisor.spawn("r2", [n.forked(0, ends)])
 
     asyncio.run(story())

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.node.processes.facts import (
-    NotPreloaded,
+    PreloadRefused,
     WorkerExited,
     ZygoteEnded,
 )
@@ -103,7 +103,7 @@ def test_without_a_warm_zygote_the_old_one_continues(tmp_path: Path, lines: list
             await n.ready()
             former = await n.zygote_pid()
             await n.supervisor.spawn("r1", [n.forked(0, sleeper)])
-            assert re.fullmatch(text, (await n.fact(NotPreloaded)).text)
+            assert re.fullmatch(text, (await n.fact(PreloadRefused)).text)
             assert await n.zygote_pid() == former
             await n.ready()
 

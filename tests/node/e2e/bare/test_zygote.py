@@ -22,12 +22,12 @@ import pytest
 from rdzv.bare import proc_tree, wire
 from rdzv.node.processes.facts import (
     HelperEnded,
-    NotPreloaded,
+    PreloadRefused,
     SlowImport,
     SpawnerEnded,
-    SpawnFailed,
     WorkerCommand,
     WorkerExited,
+    WorkerSpawnError,
     ZygoteEnded,
 )
 from rendezvousd.common import aio
@@ -211,7 +211,7 @@ def test_a_module_that_cannot_be_preloaded_is_explained_and_affects_no_other(
         async with warm(tmp_path, "textwrap", "module", "fine") as n:
             asks = n.script("asks.py", "import fine, os, sys", "sys.exit(fine.PID == os.getpid())")
             await n.supervisor.spawn("r1", [n.forked(0, asks)])
-            assert (await n.fact(NotPreloaded)).text.startswith(text)
+            assert (await n.fact(PreloadRefused)).text.startswith(text)
             assert (await n.fact(WorkerExited)).exit_code == 0
 
     asyncio.run(story())
@@ -225,7 +225,7 @@ def test_a_module_that_hangs_is_reported_and_then_left_out(tmp_path: Path) -> No
             await n.supervisor.spawn("r1", [n.forked(0, n.script("exits.py", "raise SystemExit(4)"))])
             reported: list[str] = []
             while not isinstance(fact := await aio.wait_for(n.facts.get(), LIMIT_S), WorkerExited):
-                assert isinstance(fact, SlowImport | NotPreloaded)
+                assert isinstance(fact, SlowImport | PreloadRefused)
                 reported.append(fact.name if isinstance(fact, SlowImport) else fact.text)
             slow = reported.index("module")
             assert reported[slow + 1] == "import module: not done after 1 s"
@@ -256,7 +256,7 @@ def test_a_module_that_initialises_cuda_is_refused_by_name(tmp_path: Path) -> No
 
     async def story() -> None:
         async with warm(tmp_path, "torch", "uses_cuda") as n:
-            assert (await n.fact(NotPreloaded)).text.startswith("--preload uses_cuda: it initialises CUDA")
+            assert (await n.fact(PreloadRefused)).text.startswith("--preload uses_cuda: it initialises CUDA")
 
     asyncio.run(story())
 
@@ -463,7 +463,7 @@ def test_a_round_that_waits_for_the_zygote_can_be_withdrawn_and_otherwise_starts
             spawn = asyncio.create_task(n.supervisor.spawn("r1", [n.forked(0, exits)]))
             await until(lambda: n.supervisor.alive() == 1, "the worker is ordered")
             n.supervisor.withdraw()
-            with pytest.raises(SpawnFailed, match="stopped before it was started"):
+            with pytest.raises(WorkerSpawnError, match="stopped before it was started"):
                 await spawn
             assert await n.supervisor.stop(grace_s=HOUR_S) == 0
             assert n.facts.empty()
@@ -486,7 +486,7 @@ def test_a_hanging_zygote_delays_no_stop(tmp_path: Path) -> None:
             spawn = asyncio.create_task(n.supervisor.spawn("r1", [n.forked(0, sleeper)]))
             await until(lambda: n.supervisor.alive() == 1, "the worker is ordered")
             stop = asyncio.create_task(n.supervisor.stop(grace_s=0.0))
-            with pytest.raises(SpawnFailed, match="stopped before it was started"):
+            with pytest.raises(WorkerSpawnError, match="stopped before it was started"):
                 await aio.wait_for(spawn, LIMIT_S)
             assert await stop == 0
             assert (await n.fact(ZygoteEnded)).text == "signal 9 (SIGKILL)"

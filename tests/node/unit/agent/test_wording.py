@@ -11,7 +11,7 @@ from rdzv.node import messages
 from rdzv.node.agent import messages as agent_messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
-from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rdzv.node.processes.facts import PreloadRefused, SlowImport
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.common.verdicts import Resume, RoundVerdict
@@ -46,7 +46,7 @@ LINES: dict[str, list[str]] = {
     "unknown_round": [agent_messages.unknown_round(SEAT)],
     "left_behind": [messages.left_behind(("python (pid 123456)", "ray (pid 1234567)"), 28)],
     "preload": [
-        WARNINGS + messages.preload(NotPreloaded(text="import accelerate: No module named 'accelerate'")),
+        WARNINGS + messages.preload(PreloadRefused(text="import accelerate: No module named 'accelerate'")),
         WARNINGS + messages.preload(SlowImport(name="torch", after_s=10, left_s=None)),
         WARNINGS + messages.preload(SlowImport(name="accelerate", after_s=10, left_s=110)),
     ],

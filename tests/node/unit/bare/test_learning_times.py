@@ -9,7 +9,7 @@ import pytest
 
 from rdzv.bare.warm import warming, worker_imports
 from rdzv.bare.warm.head_start import UNKNOWN_LIMIT_S, HeadStart
-from rdzv.bare.warm.preload.import_log import LogWriter
+from rdzv.bare.warm.preload.import_log import ImportLogWriter
 from rdzv.node.processes.facts import ZygotePlan
 
 
@@ -51,7 +51,7 @@ class Node:
         self.in_use = Mock(ready=True, generation=0, took_s=1.0, fork_warm_zygote=self._fork)
 
     def start(self):
-        self.log = LogWriter(os.dup(self.warming.workers.open(1, 0)))
+        self.log = ImportLogWriter(os.dup(self.warming.workers.open(1, 0)))
         self.warming.worker_starts(["hook"])
 
     def _fork(self, task):

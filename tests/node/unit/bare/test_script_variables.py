@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.bare.script import Command
+from rdzv.bare.script import ScriptCommand
 from rdzv.bare.warm.script_variables import variables_set_by
 
 
@@ -32,7 +32,7 @@ from rdzv.bare.warm.script_variables import variables_set_by
 def test_a_source_shows_what_it_sets(tmp_path: Path, text: str, found: dict[str, str]) -> None:
     path = tmp_path / "train.py"
     path.write_text(text, encoding="latin-1")
-    assert variables_set_by(Command(["python", "-u", str(path)]), {"GIVEN": "same"}) == found
+    assert variables_set_by(ScriptCommand(["python", "-u", str(path)]), {"GIVEN": "same"}) == found
 
 
 def test_modules_beside_the_script_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,9 +52,9 @@ def test_modules_beside_the_script_count(tmp_path: Path, monkeypatch: pytest.Mon
         path.parent.mkdir(exist_ok=True, parents=True)
         path.write_text(f'{text}\nos.environ["{_variable(name)}"] = "1"')
     monkeypatch.chdir(tmp_path)
-    found = variables_set_by(Command(["python", "-u", "main.py"]), {}).keys()
+    found = variables_set_by(ScriptCommand(["python", "-u", "main.py"]), {}).keys()
     assert found == {_variable(name) for name in files} - {"TWO"}
-    found = variables_set_by(Command(["python", "-u", "-m", "tools.three"]), {}).keys()
+    found = variables_set_by(ScriptCommand(["python", "-u", "-m", "tools.three"]), {}).keys()
     assert found == {"TOOLS_INIT", "TOOLS_TWO", "TOOLS_THREE", "TOOLS_DEEP_FIVE"}
 
 
@@ -65,4 +65,4 @@ def _variable(name: str) -> str:
 @pytest.mark.parametrize("argv", [["nowhere.py"], ["-m", "nowhere"], ["-m", "torch.distributed.run"], [os.devnull]])
 def test_a_script_elsewhere_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argv: list[str]) -> None:
     monkeypatch.chdir(tmp_path)
-    assert variables_set_by(Command(["python", "-u", *argv]), {}) == {}
+    assert variables_set_by(ScriptCommand(["python", "-u", *argv]), {}) == {}

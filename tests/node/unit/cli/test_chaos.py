@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from rdzv.node.cli.chaos import Chaos, Fault, parse_chaos, run_chaos, schedule
+from rdzv.node.cli.chaos import Chaos, PlannedFault, parse_chaos, run_chaos, schedule
 from rdzv.node.cli.options import UsageError, parse
 from rendezvousd.common import aio
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.smoke
 HOUR_S = 3600.0
 
 
-def faults(text: str, seed: int, within_s: float) -> list[Fault]:
+def faults(text: str, seed: int, within_s: float) -> list[PlannedFault]:
     return list(itertools.takewhile(lambda fault: fault.at_s < within_s, schedule(parse_chaos(text), seed)))
 
 

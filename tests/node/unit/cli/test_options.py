@@ -15,7 +15,7 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.run import get_args_parser
 
 from rdzv.net.endpoints import Endpoint
-from rdzv.node.agent.diagnosis.limits import Limits
+from rdzv.node.agent.diagnosis.limits import HangLimits
 from rdzv.node.cli import numa
 from rdzv.node.cli.arguments import read
 from rdzv.node.cli.devices import DeviceError, count_devices
@@ -606,13 +606,13 @@ def test_a_wrong_hang_timeout_names_both_kinds_of_value(value: str) -> None:
 @pytest.mark.parametrize(
     ("given", "limits"),
     [
-        ([], Limits(learns=True, for_rescue=True)),
-        (["--start-timeout=50"], Limits(learns=True, for_rescue=True, start_s=50)),
-        (["--hang-timeout=30"], Limits(steps_s=30)),
-        (["--hang-timeout=auto"], Limits(learns=True)),
+        ([], HangLimits(learns=True, for_rescue=True)),
+        (["--start-timeout=50"], HangLimits(learns=True, for_rescue=True, start_s=50)),
+        (["--hang-timeout=30"], HangLimits(steps_s=30)),
+        (["--hang-timeout=auto"], HangLimits(learns=True)),
     ],
 )
-def test_rescue_has_a_limit_for_hangs_unless_one_is_given(given: list[str], limits: Limits) -> None:
+def test_rescue_has_a_limit_for_hangs_unless_one_is_given(given: list[str], limits: HangLimits) -> None:
     assert options("--rescue", *given).hang_limits == limits
 
 

@@ -14,7 +14,7 @@ from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.listener import Listener
 from rdzv.node.cli.options import parse
 from rdzv.node.hosting import host_plan, host_rule
-from rdzv.node.hosting.host_rule import CannotHost, HostRule, find_host
+from rdzv.node.hosting.host_rule import HostingError, HostRule, find_host
 from rendezvousd.common import aio
 
 OURS = ("10.0.0.1", "fd00::1", "127.0.0.1", "127.0.1.1")
@@ -75,7 +75,7 @@ def test_always_means_the_first_endpoint(network: dict[str, Listener]) -> None:
 def test_only_node_0_hosts_at_a_name_of_several_hosts(network: dict[str, Listener]) -> None:
     assert where("pods", 0) == ("10.0.0.1",)
     assert where("pods", 1) is None
-    with pytest.raises(CannotHost, match="no daemon answers at pods:29400, and this name has 3 addresses"):
+    with pytest.raises(HostingError, match="no daemon answers at pods:29400, and this name has 3 addresses"):
         where("pods")
     network["10.0.0.3"] = Listener.GRPC
     assert where("pods") == ()
@@ -92,7 +92,7 @@ def test_a_port_in_use_is_not_hosted(network: dict[str, Listener]) -> None:
     network["10.0.0.1"] = Listener.GRPC
     assert where("node-a") == ()
     network["10.0.0.1"] = Listener.OTHER
-    with pytest.raises(CannotHost, match="node-a:29400: another program uses this port"):
+    with pytest.raises(HostingError, match="node-a:29400: another program uses this port"):
         where("node-a")
 
 

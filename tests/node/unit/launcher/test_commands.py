@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
-from rdzv.bare.script import Command
+from rdzv.bare.script import ScriptCommand
 from rdzv.node.cli import arguments, numa
 from rdzv.node.cli.option_table import ARGUMENTS as OPTIONS
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.worker_env import can_rescue, worker_argv, worker_hooks, zygote_plan
 from rdzv.node.wrap.settings import settings_of
-from rdzv.node.wrap.translation import Request, translate
+from rdzv.node.wrap.translation import ForeignLaunch, translate
 from tests.support.programs import ARGUMENTS, FORMS, write_programs
 
 # These choose the form, run no program, or cannot be wrapped.
@@ -86,7 +86,7 @@ def in_variables(form, option, value):
 
 def wrapped(form, option, value):
     ours = settings_of(arguments.read([*spelled(option, value), "--wrap", "./program"], {}), {})
-    request = Request(
+    request = ForeignLaunch(
         launcher="torch",
         values=dict.fromkeys(form.flags, True),
         defaults=dict.fromkeys(form.flags, False),
@@ -113,10 +113,10 @@ def test_no_option_changes_the_command(form, give):
         options = give(form, option, value)
         argv = worker_argv(options, form.variables, 0)
         assert argv == (*form.command, *ARGUMENTS), option.name
-        # With one of these, `Command` runs the program in the place of the kernel.
+        # With one of these, `ScriptCommand` runs the program in the place of the kernel.
         if any(find(options, form.variables) for find in (worker_hooks, can_rescue, zygote_plan)):
             assert form.is_source, option.name
-            assert Command(list(argv)).args == list(ARGUMENTS), option.name
+            assert ScriptCommand(list(argv)).args == list(ARGUMENTS), option.name
 
 
 @pytest.mark.parametrize(("interpreter", "has_hooks"), [("./python", True), ("./program", False)])

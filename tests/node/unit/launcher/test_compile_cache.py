@@ -164,11 +164,11 @@ def test_an_unsafe_archive_is_left_alone(tmp_path, archive, fault):
 def test_a_folder_that_others_own_or_can_write_is_refused(tmp_path, archive, monkeypatch):
     other = Host(tmp_path, "b")
     archive.parent.chmod(0o770)
-    with pytest.raises(archives.Refused):
+    with pytest.raises(archives.UnsafeArchive):
         other.take()
     archive.parent.chmod(0o700)
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    with pytest.raises(archives.Refused):
+    with pytest.raises(archives.UnsafeArchive):
         other.take()
 
 
@@ -177,7 +177,7 @@ def test_the_cap_removes_only_our_oldest_archives(tmp_path, archive, monkeypatch
     (foreign := archive.with_name("notes.zip")).write_bytes(bytes(999))
     Host(tmp_path, "b", kind="other").compiles({"b.py": b""}).publish()
     assert [it.parent.name for it in published(tmp_path)] == ["other"]
-    with pytest.raises(archives.Refused, match="cap"):
+    with pytest.raises(archives.UnsafeArchive, match="cap"):
         Host(tmp_path, "c").compiles({"big": os.urandom(999)}).publish()
     assert list(archive.parent.iterdir()) == [foreign]
 

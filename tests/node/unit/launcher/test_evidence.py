@@ -352,7 +352,7 @@ def test_a_slow_dump_is_begun_ahead_and_made_once_in_a_pause(monkeypatch):
 
     monkeypatch.setattr(recorder, "_collectives", collectives)
     monkeypatch.setattr(recorder, "time", types.SimpleNamespace(monotonic=lambda: clock.now))
-    reader = recorder.Recorder("", lambda: clock.progress)
+    reader = recorder.FlightRecorders("", lambda: clock.progress)
     reader.ask_ahead()
     assert reader.ask().wait(0) is None
     may_answer.set()

@@ -7,12 +7,12 @@ import pytest
 
 from rdzv.node.agent.failures import hardware
 from rdzv.node.agent.failures.hardware import Baseline
-from rdzv.node.agent.hardware_readings import Reading
+from rdzv.node.agent.hardware_readings import HardwareReading
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.health import gpus as gpus_module
 from rdzv.node.launcher.health import infiniband
 from rdzv.node.launcher.health.gpus import Gpus
-from rdzv.node.launcher.health.infiniband import Ports, is_selected
+from rdzv.node.launcher.health.infiniband import RdmaPorts, is_selected
 from rdzv.node.launcher.health.script_choice import script_choice
 from rdzv.node.processes.supervisor import Supervisor
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
@@ -286,19 +286,19 @@ def set_ports(root, **states):
 def test_only_a_port_that_was_active_and_that_nccl_uses_counts(tmp_path):
     set_ports(tmp_path, mlx5_0="4: ACTIVE", mlx5_1="1: DOWN", mlx5_2="4: ACTIVE", mlx5_3="4: ACTIVE")
     os.mkfifo(tmp_path / "mlx5_0/ports/1/counters")  # a read of anything but `state` would hang
-    ports = Ports({"NCCL_IB_HCA": "^mlx5_2"}, str(tmp_path))
-    baseline = Baseline().after(Reading(ports=ports.read()), resets_memory=True)
+    ports = RdmaPorts({"NCCL_IB_HCA": "^mlx5_2"}, str(tmp_path))
+    baseline = Baseline().after(HardwareReading(ports=ports.read()), resets_memory=True)
 
     def check():
-        return hardware.doubts(baseline, Reading(ports=ports.read()))
+        return hardware.doubts(baseline, HardwareReading(ports=ports.read()))
 
     set_ports(tmp_path, mlx5_2="1: DOWN")
     assert check() == ()
     set_ports(tmp_path, mlx5_0="2: INIT")
     (tmp_path / "mlx5_3").rename(tmp_path / ".gone")
     assert check() == ("port mlx5_0:1 is down", "port mlx5_3:1 is down")
-    assert not Ports({"NCCL_IB_DISABLE": "1"}, str(tmp_path)).exist
-    assert not Ports({}, str(tmp_path / "none")).exist
+    assert not RdmaPorts({"NCCL_IB_DISABLE": "1"}, str(tmp_path)).exist
+    assert not RdmaPorts({}, str(tmp_path / "none")).exist
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,9 @@ def test_nccls_files_select_ports_and_it_skips_devices_that_it_cannot_open(tmp_p
     monkeypatch.setattr(infiniband, "SITE_CONF", str(tmp_path / "site"))
 
     def used(conf, **environ):
-        return sorted(Ports({"NCCL_CONF_FILE": str(tmp_path / conf), **environ}, str(tmp_path), str(tmp_path)).read())
+        return sorted(
+            RdmaPorts({"NCCL_CONF_FILE": str(tmp_path / conf), **environ}, str(tmp_path), str(tmp_path)).read()
+        )
 
     assert used("own") == ["mlx5_0:1"]
     assert used("own", NCCL_IB_HCA="mlx5_2") == ["mlx5_2:1"]

@@ -12,7 +12,7 @@ from rdzv.node.agent.facts import DaemonAway
 from rdzv.node.agent.orders import Exit
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.report import files, summary
-from rdzv.node.launcher.report.reporter import Reporter
+from rdzv.node.launcher.report.reporter import ReportWriter
 from tests.node.unit.agent.rescuing_node import armed
 
 OPTIONS = parse(["--no-python", "true"], {"PATH": os.environ["PATH"]})
@@ -44,7 +44,7 @@ def test_a_long_job_that_has_lost_its_daemon_leaves_a_private_summary(tmp_path, 
     end = Exit(code=91, text="no daemon at <head> for made-up-bare")
     options = replace(OPTIONS, log_dir=str(tmp_path))
     argv = ["train.py", "--token=made-up"]
-    reporter = Reporter(options, {"MY_SECRET": "made-up-bare"}, argv, time.monotonic() - uptime_s)
+    reporter = ReportWriter(options, {"MY_SECRET": "made-up-bare"}, argv, time.monotonic() - uptime_s)
     asyncio.run(reporter.claim(sim.agent, end, None))
     lines = asyncio.run(reporter.write(sim.agent, end, []))
     assert lines == [f"report: {path}" for path in tmp_path.iterdir()]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.launcher import train_job
-from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL, Pace, Reporter, status_of
+from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL, StepRate, TrainJobReporter, status_of
 from rendezvousd.common.model import Progress
 from tests.support.examples import ASSIGNED
 from tests.support.paths import ROOT
@@ -39,7 +39,7 @@ def test_the_status_is_sent_with_the_token_of_the_moment(
     warnings: list[str] = []
 
     async def run() -> None:
-        reporter = Reporter(server.environment, warnings.append)
+        reporter = TrainJobReporter(server.environment, warnings.append)
         await reporter.report(FIRST, HALF)
         server.token_file.write_text("second")
         await reporter.report_success(replace(FIRST, step=100))
@@ -77,7 +77,7 @@ def test_other_nodes_and_scripts_without_a_total_send_nothing(
     server: TrainJobServer, group: WorkerGroup, progress: Progress
 ) -> None:
     async def run() -> None:
-        reporter = Reporter(server.environment, pytest.fail)
+        reporter = TrainJobReporter(server.environment, pytest.fail)
         await reporter.report(group, progress)
         await reporter.report_success(group)
 
@@ -117,7 +117,7 @@ def test_a_fault_is_printed_once(
     warnings: list[str] = []
 
     async def run() -> None:
-        reporter = Reporter(server.environment, warnings.append)
+        reporter = TrainJobReporter(server.environment, warnings.append)
         await reporter.report(FIRST, HALF)
         await reporter.report_success(FIRST)
 
@@ -130,7 +130,7 @@ def test_the_remaining_time_follows_the_pace_of_the_round() -> None:
     def at(step: int) -> Any:
         return replace(HALF, step=step)
 
-    pace = Pace()
+    pace = StepRate()
     assert pace.remaining_s("round 1", at(10), 0.0) is None
     assert pace.remaining_s("round 1", at(30), 40.0) == 140.0  # 2 s for each of 70 steps
     assert pace.remaining_s("round 2", at(20), 50.0) is None, "the steps of another round may take longer"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from rdzv.node.output.console import Console
 from rdzv.node.output.terminal import Terminal
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.writer import StreamWriter
 
 
 def read(story: Callable[[Console], None], terminal: Callable[[], Terminal] | None = None) -> list[str]:
@@ -22,7 +22,7 @@ def read(story: Callable[[Console], None], terminal: Callable[[], Terminal] | No
 
     reader = threading.Thread(target=drain)
     reader.start()
-    console = Console("node", Writer(theirs, "node"), terminal=terminal)
+    console = Console("node", StreamWriter(theirs, "node"), terminal=terminal)
     story(console)
     console.close()
     os.close(theirs)

@@ -11,7 +11,7 @@ from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.console import NEAR_LINES, Console
 from rdzv.node.output.terminal import Terminal
-from rdzv.node.output.writer import OWN_MAX, Writer
+from rdzv.node.output.writer import OWN_MAX, StreamWriter
 from tests.node.unit.output.printed import read
 
 
@@ -135,7 +135,7 @@ def test_the_outcome_is_one_line_with_the_root_cause(monkeypatch: pytest.MonkeyP
 
 def test_a_stopped_terminal_blocks_no_process_and_lost_lines_are_counted() -> None:
     ours, theirs = os.pipe()
-    console = Console("node", Writer(theirs, "node", pending_max=0, may_drop=True))
+    console = Console("node", StreamWriter(theirs, "node", pending_max=0, may_drop=True))
     line = "x" * 1000
     for _ in range(2 * OWN_MAX // len(line)):  # a pipe takes 64 KiB; then the writer blocks, and the queue fills
         console.log(LogLine(Topic.NEWS, line), 0)

@@ -5,7 +5,7 @@ import sys
 
 from rdzv.node.output.failure_report import crash_stack, last_words
 from rdzv.node.output.kept_lines import plain
-from rdzv.node.output.tail import Tail
+from rdzv.node.output.tail import StreamTail
 from rendezvousd.common.text import headline
 
 CRASHING = """
@@ -45,7 +45,7 @@ def test_an_exception_of_cpp_keeps_the_stack():
 
 def test_neither_deep_libraries_nor_many_modules_hide_the_line_of_the_script():
     frames = '  File "/site-packages/deep.py", line 1 in call\n' * 40 + '  File "train.py", line 7 in step\n'
-    tail = Tail()
+    tail = StreamTail()
     tail.feed(f"\r 10%Fatal Python error: Bus error\n\nStack (most recent call first):\n{frames}".encode(), 0.0)
     for piece in (b"\nExtension modules: ", *[b"scipy.module, " * 100] * 20, b"(total: 2000)\n"):
         tail.feed(piece, 0.0)

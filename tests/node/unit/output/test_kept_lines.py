@@ -9,7 +9,7 @@ import pytest
 from rdzv.node.launcher.watch.logs import LogReplies
 from rdzv.node.output.failure_report import last_words
 from rdzv.node.output.kept_lines import CUT, LINE_BYTES, LINES_MAX, OutputMemory
-from rdzv.node.output.tail import Tail
+from rdzv.node.output.tail import StreamTail
 from rendezvousd.common.text import headline
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -69,7 +69,7 @@ def test_a_secret_of_several_lines_is_removed(memory):
 
 @pytest.mark.parametrize("piece", [b"x" * (1 << 18), b"a key\n" * 40_000], ids=["one line", "many lines"])
 def test_a_huge_error_keeps_its_first_line_in_bounded_memory(memory, piece):
-    tail = Tail()
+    tail = StreamTail()
     tracemalloc.start()
     try:
         for number, chunk in enumerate((b"noise\n" + STACK, b"ValueError: first ", *[piece] * 30, b"last\n")):

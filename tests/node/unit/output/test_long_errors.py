@@ -8,7 +8,7 @@ import pytest
 
 from rdzv.api.secondary import looks_like_victim
 from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
-from rdzv.node.output.tail import Tail
+from rdzv.node.output.tail import StreamTail
 from rendezvousd.common.text import headline
 
 RECORD = '  File "/lib/torch/distributed/elastic/multiprocessing/errors/__init__.py", line 3, in wrapper\n    f()\n'
@@ -19,7 +19,7 @@ STACK = f"Traceback (most recent call last):\n{RECORD * 100}{PLACE}"
 @pytest.mark.parametrize("message", ["x" * 5000, "x" * 30_000, "key\n" * 100_000], ids=len)
 @pytest.mark.parametrize("piece", [20, 1 << 20])
 def test_a_long_message_keeps_its_type_its_place_and_its_end(message, piece):
-    data, tail = f"noise\n{STACK}KeyError: first {message} last\n".encode(), Tail()
+    data, tail = f"noise\n{STACK}KeyError: first {message} last\n".encode(), StreamTail()
     for at in range(0, len(data), piece):
         tail.feed(data[at : at + piece], 0.0)
     text = last_words(tail.with_traceback())
@@ -30,7 +30,7 @@ def test_a_long_message_keeps_its_type_its_place_and_its_end(message, piece):
 
 
 def test_an_exception_that_was_caught_long_ago_is_not_reported():
-    tail = Tail()
+    tail = StreamTail()
     tail.feed(f"{STACK}KeyError: caught\n".encode(), 0.0)
     tail.feed(b"step\n" * 10_000, 60.0)
     assert "KeyError" not in last_words(tail.with_traceback())

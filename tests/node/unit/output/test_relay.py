@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from rdzv.node.output.log_writer import LogFile, LogWriter
-from rdzv.node.output.relay import Copy, Relay, Stream, channel, pipe
+from rdzv.node.output.relay import FilteredCopy, Relay, Stream, channel, pipe
 from rdzv.node.output.tail import TAIL_BYTES
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.writer import StreamWriter
 from rendezvousd.common import aio
 from tests.support.in_thread import in_thread
 
@@ -51,10 +51,10 @@ class PipeReader:
 
 
 @asynccontextmanager
-async def relaying() -> AsyncIterator[tuple[Relay, Writer, PipeReader]]:
+async def relaying() -> AsyncIterator[tuple[Relay, StreamWriter, PipeReader]]:
     """Yield a relay to one writer. When the scope ends, all its output has been written."""
     reader = PipeReader()
-    writer, relay = Writer(reader.theirs, "host"), Relay()
+    writer, relay = StreamWriter(reader.theirs, "host"), Relay()
     reader.start()
     try:
         yield relay, writer, reader
@@ -80,7 +80,7 @@ def write(fd: int, data: bytes) -> None:
         data = data[os.write(fd, data) :]
 
 
-def worker(relay: Relay, writer: Writer | None, rank: int | None) -> tuple[Stream, int]:
+def worker(relay: Relay, writer: StreamWriter | None, rank: int | None) -> tuple[Stream, int]:
     """Return a stream that reads from a pipe, and the end to write to."""
     ours, theirs = channel(like=0 if not os.isatty(0) else 1)
     stream = Stream(ours, writer=writer, prefix=None if rank is None else b"[host:%d] " % rank)
@@ -202,7 +202,7 @@ def test_a_log_file_gets_all_output_and_matching_lines_are_copied(tmp_path: Path
     async def story() -> None:
         async with relaying() as (relay, writer, reader):
             files = LogWriter(print)
-            copy = Copy(LogFile(files, str(copied)), ("apple", "", "orange"))
+            copy = FilteredCopy(LogFile(files, str(copied)), ("apple", "", "orange"))
             ours, theirs = pipe()
             stream = Stream(ours, writer=writer, prefix=b"[host:0] ", log=LogFile(files, str(log)), copy=copy)
             relay.add(stream)
@@ -227,7 +227,7 @@ def test_a_console_that_may_drop_blocks_no_worker_and_lost_lines_are_counted() -
 
     async def story() -> None:
         reader = PipeReader()
-        writer, relay = Writer(reader.theirs, "host", pending_max, may_drop=True), Relay()
+        writer, relay = StreamWriter(reader.theirs, "host", pending_max, may_drop=True), Relay()
         stream, fd = worker(relay, writer, 0)
         written = b"".join(b"%d %s\n" % (i, b"x" * 90) for i in range(lines))
         await in_thread(write, fd, written)
@@ -260,7 +260,7 @@ def test_a_pipe_that_is_not_read_slows_the_worker_down_and_gets_all_lines() -> N
 
     async def story() -> None:
         reader = PipeReader()
-        writer, relay = Writer(reader.theirs, "host", pending_max), Relay()
+        writer, relay = StreamWriter(reader.theirs, "host", pending_max), Relay()
         stream, fd = worker(relay, writer, 0)
         writing = asyncio.ensure_future(in_thread(write, fd, written))
         while not writer.is_full or select.select((), (fd,), (), 0)[1]:
@@ -283,7 +283,7 @@ def test_a_pipe_that_is_not_read_slows_the_worker_down_and_gets_all_lines() -> N
 def test_a_signal_ends_the_wait_for_a_reader_and_that_is_a_loss(monkeypatch) -> None:
     monkeypatch.setattr("rdzv.node.output.writer.STALL_S", 0.01)
     reader = PipeReader()
-    writer = Writer(reader.theirs, "host")
+    writer = StreamWriter(reader.theirs, "host")
     writer.put(b"x\n" * (1 << 20))
 
     async def story() -> None:
@@ -304,7 +304,7 @@ def test_a_signal_ends_the_wait_for_a_reader_and_that_is_a_loss(monkeypatch) -> 
 def test_only_a_failed_write_of_a_workers_output_is_a_loss(own, losses) -> None:
     seen = []
     with open("/dev/full", "wb") as full:
-        writer = Writer(full.fileno(), "host", on_loss=seen.append)
+        writer = StreamWriter(full.fileno(), "host", on_loss=seen.append)
         for _ in range(3):
             writer.put(b"line\n", own=own)
         writer.close()
@@ -317,7 +317,7 @@ def test_on_a_terminal_the_worker_has_a_terminal_of_the_same_size() -> None:
     termios.tcsetwinsize(end, (33, 99))
 
     async def story() -> None:
-        writer, relay = Writer(end, "host"), Relay()
+        writer, relay = StreamWriter(end, "host"), Relay()
         ours, theirs = channel(like=end)
         assert os.isatty(theirs)
         stream = Stream(ours, writer=writer, prefix=b"[host:0] ", terminal=end)
@@ -341,7 +341,7 @@ def test_on_a_terminal_a_prompt_is_shown_and_its_rest_has_a_prefix_after_other_l
     tty.setraw(end)
 
     async def story() -> None:
-        writer, relay = Writer(end, "host"), Relay()
+        writer, relay = StreamWriter(end, "host"), Relay()
         ours, theirs = channel(like=end)
         stream = Stream(ours, writer=writer, prefix=b"[host:0] ", terminal=end)
         relay.add(stream)
@@ -368,7 +368,7 @@ def test_a_closed_console_is_no_error() -> None:
         async with relaying() as (relay, _, _):
             ours, theirs = os.pipe()
             os.close(ours)
-            writer = Writer(theirs, "host")
+            writer = StreamWriter(theirs, "host")
             stream, fd = worker(relay, writer, 0)
             write(fd, b"hello\n" * 1000)
             os.close(fd)
@@ -383,7 +383,7 @@ def test_a_closed_console_is_no_error() -> None:
 def test_a_non_blocking_descriptor_receives_everything() -> None:
     reader = PipeReader()
     os.set_blocking(reader.theirs, False)
-    writer = Writer(reader.theirs, "host")
+    writer = StreamWriter(reader.theirs, "host")
     line = b"x" * 999 + b"\n"
     for _ in range(1000):
         assert writer.put(line)

@@ -13,7 +13,7 @@ from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.console import Console
 from rdzv.node.output.terminal import Terminal
 from rdzv.node.output.wait import QUIET_S, Wait
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.writer import StreamWriter
 from tests.support.screen import Screen
 
 PATIENCE_S = 60.0  # for the thread that writes
@@ -34,7 +34,7 @@ class Node:
         ours, self._theirs = os.pipe()
         self.terminal = Foreground()
         self.screen = Screen(ours)
-        self.console = Console("node", Writer(self._theirs, "node"), terminal=lambda: self.terminal)
+        self.console = Console("node", StreamWriter(self._theirs, "node"), terminal=lambda: self.terminal)
 
     def waits(self, text: str, now: float) -> None:
         self.console.log(LogLine(Topic.WAIT, text), now)

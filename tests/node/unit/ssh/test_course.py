@@ -4,24 +4,36 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.ssh import course
-from rdzv.node.ssh.course import Again, Begin, End, Sight, Situation, exit_code, failure, problems, refusal_code
-from rdzv.node.ssh.protocol import Ended, Host, Identity, Running, Verdict
+from rdzv.node.ssh.course import (
+    Again,
+    Begin,
+    CommandEnd,
+    CommandState,
+    JobSighting,
+    exit_code,
+    failure,
+    problems,
+    refusal_code,
+)
+from rdzv.node.ssh.protocol import Fitness, HostFacts, JobIdentity, LauncherEnd, Running
 
-JOB = Identity(run_id="j", key="j", place="head:29400", script="/train.py", digest="1")
-OTHER = Identity(run_id="j", key="j", place="head:29400", script="/train.py", digest="2")
-LIVE = Sight(tag="t", nodes=frozenset("a"))
+JOB = JobIdentity(run_id="j", key="j", place="head:29400", script="/train.py", digest="1")
+OTHER = JobIdentity(run_id="j", key="j", place="head:29400", script="/train.py", digest="2")
+LIVE = JobSighting(tag="t", nodes=frozenset("a"))
 
 
 def again(code, **facts):
-    return course.again(Ended(job=JOB, code=code, **facts))
+    return course.again(LauncherEnd(job=JOB, code=code, **facts))
 
 
 def runs(job):
-    return Host(running=Running(job=job, node_name="a", pid=1))
+    return HostFacts(running=Running(job=job, node_name="a", pid=1))
 
 
 def ended(code, job=JOB, **facts):
-    return Host(ended=Ended(job=job, code=code, **{"program": "p", **facts}), ended_ago_s=50, program="p", script="s")
+    return HostFacts(
+        ended=LauncherEnd(job=job, code=code, **{"program": "p", **facts}), ended_ago_s=50, program="p", script="s"
+    )
 
 
 def test_hosts_return_after_a_signal_and_not_against_an_operator():
@@ -33,26 +45,28 @@ def test_hosts_return_after_a_signal_and_not_against_an_operator():
 
 def test_a_later_command_leaves_out_drained_removed_and_bad_hosts_of_this_job():
     assert all(course.stays_out(host, 60) for host in (ended(93), ended(92), ended(91, is_bad_host=True)))
-    assert not any(course.stays_out(host, 60) for host in (Host(), ended(91), ended(-9), ended(93, is_shutdown=True)))
+    assert not any(
+        course.stays_out(host, 60) for host in (HostFacts(), ended(91), ended(-9), ended(93, is_shutdown=True))
+    )
     assert not course.stays_out(ended(93), 40)
 
 
 @pytest.mark.parametrize(
     ("hosts", "sight", "begin"),
     [
-        ([Host()], Sight(), Begin.START),
-        ([runs(JOB), Host()], Sight(), Begin.FOLLOW),
-        ([Host()], LIVE, Begin.FOLLOW),
+        ([HostFacts()], JobSighting(), Begin.START),
+        ([runs(JOB), HostFacts()], JobSighting(), Begin.FOLLOW),
+        ([HostFacts()], LIVE, Begin.FOLLOW),
         ([runs(OTHER)], LIVE, Begin.OTHER_RUNS),
-        ([Host()], Sight(tag="t", nodes=frozenset("a"), runs_another=True), Begin.OTHER_RUNS),
-        ([ended(0, is_outcome=True), ended(93)], Sight(), Begin.SUCCEEDED),
-        ([Host()], Sight(tag="t", has_ended=True, has_succeeded=True), Begin.UNKNOWN_SUCCEEDED),
-        ([ended(0, is_outcome=True, program="")], Sight(), Begin.UNKNOWN_SUCCEEDED),
-        ([ended(0, is_outcome=True), ended(0, is_outcome=True, was_collected=True)], Sight(), Begin.COLLECTED),
-        ([ended(0, is_outcome=True), ended(0, is_outcome=True, program="old")], Sight(), Begin.OTHER_SUCCEEDED),
-        ([ended(0, is_outcome=True), ended(1, is_outcome=True)], Sight(), Begin.START),
-        ([ended(0, OTHER, is_outcome=True)], Sight(), Begin.OTHER_SUCCEEDED),
-        ([ended(1, is_outcome=True)], Sight(tag="t", has_ended=True), Begin.START),
+        ([HostFacts()], JobSighting(tag="t", nodes=frozenset("a"), runs_another=True), Begin.OTHER_RUNS),
+        ([ended(0, is_outcome=True), ended(93)], JobSighting(), Begin.SUCCEEDED),
+        ([HostFacts()], JobSighting(tag="t", has_ended=True, has_succeeded=True), Begin.UNKNOWN_SUCCEEDED),
+        ([ended(0, is_outcome=True, program="")], JobSighting(), Begin.UNKNOWN_SUCCEEDED),
+        ([ended(0, is_outcome=True), ended(0, is_outcome=True, was_collected=True)], JobSighting(), Begin.COLLECTED),
+        ([ended(0, is_outcome=True), ended(0, is_outcome=True, program="old")], JobSighting(), Begin.OTHER_SUCCEEDED),
+        ([ended(0, is_outcome=True), ended(1, is_outcome=True)], JobSighting(), Begin.START),
+        ([ended(0, OTHER, is_outcome=True)], JobSighting(), Begin.OTHER_SUCCEEDED),
+        ([ended(1, is_outcome=True)], JobSighting(tag="t", has_ended=True), Begin.START),
     ],
 )
 def test_a_command_starts_follows_or_refuses(hosts, sight, begin):
@@ -61,14 +75,14 @@ def test_a_command_starts_follows_or_refuses(hosts, sight, begin):
 
 def test_a_script_that_is_edited_only_on_the_commands_machine_has_not_succeeded():
     hosts = [ended(0, is_outcome=True)]
-    assert course.begin(JOB, hosts, Sight(), "s") is Begin.SUCCEEDED
-    assert course.begin(JOB, hosts, Sight(), "edited") is Begin.OTHER_SUCCEEDED
+    assert course.begin(JOB, hosts, JobSighting(), "s") is Begin.SUCCEEDED
+    assert course.begin(JOB, hosts, JobSighting(), "edited") is Begin.OTHER_SUCCEEDED
 
 
 def test_of_two_commands_that_have_each_claimed_a_host_one_owns_the_job():
     def verdicts(claimed):
-        found = {name: Verdict("ready", host=Host(boot="b", has_claim=name == claimed)) for name in "cb"}
-        return {**found, "a": Verdict("cut off")}
+        found = {name: Fitness("ready", host=HostFacts(boot="b", has_claim=name == claimed)) for name in "cb"}
+        return {**found, "a": Fitness("cut off")}
 
     assert [course.is_owner(verdicts(name)) for name in "bc"] == [True, False]
 
@@ -91,19 +105,19 @@ def test_which_earlier_launcher_is_in_the_way(job, folder, is_named, is_twin):
 @pytest.mark.parametrize(
     ("now", "end"),
     [
-        (Situation(running=1), None),
-        (Situation(running=1, is_over=True), None),
-        (Situation(expected=2, has_nodes=True, idle_s=99), None),
-        (Situation(expected=2, idle_s=9), None),
-        (Situation(expected=2, idle_s=11), End.NONE_RETURNED),
-        (Situation(finishing=1, is_over=True), None),
-        (Situation(finishing=1, is_over=True, signals=1), End.ALL_LEFT),
-        (Situation(), End.ALL_LEFT),
-        (Situation(expected=2, is_over=True), End.ALL_LEFT),
-        (Situation(running=1, silent=1, is_over=True), End.SILENT),
-        (Situation(running=1, is_over=True, signals=3), End.IMPATIENT),
-        (Situation(running=1, is_over=True, is_replaced=True), End.REPLACED),
-        (Situation(running=1, is_detached=True), End.DETACHED),
+        (CommandState(running=1), None),
+        (CommandState(running=1, is_over=True), None),
+        (CommandState(expected=2, has_nodes=True, idle_s=99), None),
+        (CommandState(expected=2, idle_s=9), None),
+        (CommandState(expected=2, idle_s=11), CommandEnd.NONE_RETURNED),
+        (CommandState(finishing=1, is_over=True), None),
+        (CommandState(finishing=1, is_over=True, signals=1), CommandEnd.ALL_LEFT),
+        (CommandState(), CommandEnd.ALL_LEFT),
+        (CommandState(expected=2, is_over=True), CommandEnd.ALL_LEFT),
+        (CommandState(running=1, silent=1, is_over=True), CommandEnd.SILENT),
+        (CommandState(running=1, is_over=True, signals=3), CommandEnd.IMPATIENT),
+        (CommandState(running=1, is_over=True, is_replaced=True), CommandEnd.REPLACED),
+        (CommandState(running=1, is_detached=True), CommandEnd.DETACHED),
     ],
 )
 def test_when_the_command_is_over(now, end):
@@ -135,8 +149,8 @@ def test_the_end_of_a_link_is_explained(code, errors, kind, text):
 
 
 def test_hosts_with_one_problem_share_a_line_and_a_network_fault_is_worth_another_run():
-    unfit, down = Verdict("unfit", "no script"), Verdict("cut off", "down")
-    verdicts = {"a": unfit, "b": Verdict("ready", "10.0.0.1"), "c": unfit, "d": down}
+    unfit, down = Fitness("unfit", "no script"), Fitness("cut off", "down")
+    verdicts = {"a": unfit, "b": Fitness("ready", "10.0.0.1"), "c": unfit, "d": down}
     assert problems(verdicts) == ["a, c: no script", "d: down"]
     assert [refusal_code(list(verdicts.values()), least) for least in (2, 3)] == [91, 2]
 

@@ -8,9 +8,9 @@ from rdzv.node.ssh.backlog import Backlog
 from rdzv.node.ssh.daemons import page_url
 from rdzv.node.ssh.host_check import logind_kills
 from rdzv.node.ssh.host_files import BoundedLog, HostFiles
-from rdzv.node.ssh.protocol import Ended, Identity, Output
+from rdzv.node.ssh.protocol import JobIdentity, LauncherEnd, WorkerBytes
 
-JOB = Identity(run_id="a/b", key="a/b", place="head:29400", script="/train.py", digest="1")
+JOB = JobIdentity(run_id="a/b", key="a/b", place="head:29400", script="/train.py", digest="1")
 
 
 @pytest.fixture
@@ -43,13 +43,13 @@ def test_a_record_of_0_12_names_no_program(files):
     job = {"run_id": "a/b", "key": "a/b", "place": "head:29400", "script": "/train.py", "digest": "1"}
     ended = {"type": "Ended", "job": job, "code": 0, "unix_s": 1.0, "is_outcome": True, "is_bad_host": False}
     files.record.write_text(json.dumps({"version": 1, "ended": {**ended, "is_shutdown": False, "why": ""}}))
-    assert files.read_end() == Ended(job=JOB, code=0, unix_s=1.0, is_outcome=True, program="")
+    assert files.read_end() == LauncherEnd(job=JOB, code=0, unix_s=1.0, is_outcome=True, program="")
 
 
 def test_a_backlog_keeps_what_is_not_confirmed():
     kept, lasting = Backlog(keeps_all=True), Backlog(keeps_all=False)
     for backlog in (kept, lasting):
-        lines = [backlog.add(Output(1, "x" * 100_000)) for _ in range(30)]
+        lines = [backlog.add(WorkerBytes(1, "x" * 100_000)) for _ in range(30)]
     assert (kept.is_full, kept.lines()) == (True, b"".join(lines))
     assert (lasting.is_full, lasting.lines()) == (False, b"".join(lines[-2:]))
     for backlog in (kept, lasting):
@@ -59,7 +59,7 @@ def test_a_backlog_keeps_what_is_not_confirmed():
 
 
 def test_a_record_is_read_unless_it_is_cut_or_of_a_later_version(files):
-    files.write_end(ended := Ended(job=JOB, code=93))
+    files.write_end(ended := LauncherEnd(job=JOB, code=93))
     assert files.read_end() == ended
     [record] = files.folder.iterdir()
     record.write_text('{"vers')

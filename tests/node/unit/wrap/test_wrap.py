@@ -18,9 +18,9 @@ from rdzv.node.cli.arguments import UsageError, read
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.worker_env import worker_argv, worker_environment, zygote_plan
 from rdzv.node.wrap import link
-from rdzv.node.wrap.course import Course, outcome, refusal
+from rdzv.node.wrap.course import WrapProgress, outcome, refusal
 from rdzv.node.wrap.settings import settings_of
-from rdzv.node.wrap.translation import Request, python_exec, translate
+from rdzv.node.wrap.translation import ForeignLaunch, python_exec, translate
 from tests.support.examples import SEAT
 
 DEEPSPEED = {
@@ -46,12 +46,12 @@ def settings(line: str, **environ: str):
     return settings_of(read(shlex.split(line), environ), environ)
 
 
-def of_torch(monkeypatch: pytest.MonkeyPatch, args: argparse.Namespace) -> Request:
+def of_torch(monkeypatch: pytest.MonkeyPatch, args: argparse.Namespace) -> ForeignLaunch:
     """Return the request that the stand-in makes of these arguments."""
     requests = []
 
     def launch(_, request, script, __):
-        requests.append(Request(**request, python="", script=script[0], args=tuple(script[1:])))
+        requests.append(ForeignLaunch(**request, python="", script=script[0], args=tuple(script[1:])))
         return 0, 0
 
     monkeypatch.setattr(stand_ins, "launch", launch)
@@ -59,8 +59,10 @@ def of_torch(monkeypatch: pytest.MonkeyPatch, args: argparse.Namespace) -> Reque
     return requests[0]
 
 
-def of_deepspeed(*args: str, **values: object) -> Request:
-    return Request(launcher="deepspeed", values=DEEPSPEED | values, defaults={}, python="/p", script="t.py", args=args)
+def of_deepspeed(*args: str, **values: object) -> ForeignLaunch:
+    return ForeignLaunch(
+        launcher="deepspeed", values=DEEPSPEED | values, defaults={}, python="/p", script="t.py", args=args
+    )
 
 
 @pytest.mark.parametrize(
@@ -213,21 +215,21 @@ def test_accelerate_does_not_save_the_settings_for_later_runs() -> None:
 @pytest.mark.parametrize(
     ("course", "code"),
     [
-        (Course(last_code=0), None),
-        (Course(running=1, command_code=143), None),
-        (Course(last_code=93, command_code=1), 93),
-        (Course(last_code=7, command_code=0), 7),
-        (Course(last_code=0, command_code=5), 5),
-        (Course(last_code=0, refused_code=2, command_code=0), 2),
-        (Course(command_code=0), 0),
+        (WrapProgress(last_code=0), None),
+        (WrapProgress(running=1, command_code=143), None),
+        (WrapProgress(last_code=93, command_code=1), 93),
+        (WrapProgress(last_code=7, command_code=0), 7),
+        (WrapProgress(last_code=0, command_code=5), 5),
+        (WrapProgress(last_code=0, refused_code=2, command_code=0), 2),
+        (WrapProgress(command_code=0), 0),
     ],
 )
-def test_the_exit_code(course: Course, code: int | None) -> None:
+def test_the_exit_code(course: WrapProgress, code: int | None) -> None:
     assert outcome(course) == code
 
 
 def test_a_launch_is_refused_after_a_stop_and_beside_one_of_the_same_job() -> None:
-    assert refusal(Course(last_code=1), ["rdzv_id"]) is None
-    assert refusal(Course(running=1), ["rescue"]) is None
-    assert refusal(Course(running=1), ["rdzv_id"])[0] == 2
-    assert refusal(Course(stopped_by=15), [])[0] == 143
+    assert refusal(WrapProgress(last_code=1), ["rdzv_id"]) is None
+    assert refusal(WrapProgress(running=1), ["rescue"]) is None
+    assert refusal(WrapProgress(running=1), ["rdzv_id"])[0] == 2
+    assert refusal(WrapProgress(stopped_by=15), [])[0] == 143

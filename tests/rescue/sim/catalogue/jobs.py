@@ -21,7 +21,7 @@ from rdzv.rescue.worker.files.attachments import Attachment
 from rdzv.rescue.worker.identity.record import Record
 from rdzv.rescue.worker.saved_step import SavedStep
 from rdzv.rescue.worker.stores.slots import bringing
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.tensor_keys import WEIGHT
 from rendezvousd.common.trainings import remember
@@ -173,32 +173,32 @@ class Job:
             start = chosen.start(resumes=chosen.has_snapshot)
             parts = ShardTensors(found={KEY: torch.zeros(1, dtype=torch.int64)}, replicas=(ranks.rank(),))
             files = Files(str(chosen.folder.stem), is_local=chosen.is_local)
-            keeper = SlotKeeper(files, slots.of_this_worker(), parts, ranks, start)
-            keeper.voter.interval_s = self._submission.gap * STEP_S
+            filler = SlotFiller(files, slots.of_this_worker(), parts, ranks, start)
+            filler.voter.interval_s = self._submission.gap * STEP_S
             first_steps = FIRST_STEPS_WITH_GAPS if self._submission.gap else FIRST_STEPS
             last = step + planned.steps if is_last else first_steps
             for number in range(step + 1, last + 1):
                 if is_last and planned.is_full and number == last and self._history.place == "folder":
                     self._fill_disk()
-                self._step(ranks, chosen, record, keeper, parts, order, number)
+                self._step(ranks, chosen, record, filler, parts, order, number)
                 if number == step + 1:
                     launcher_link.send(messages.Advanced())
                 if is_last and not self._storage.is_full:
                     self._note_stored(self._machines.present.stated.in_folder)
             if not is_last:
-                keeper.file_now()
+                filler.file_now()
                 record.end("final")
-                whole = keeper.voter.plan.whole
+                whole = filler.voter.plan.whole
                 record.update(last_point=last if whole is None else whole.step)
-            keeper._is_filed = lambda is_last=is_last, stock=keeper._is_filed: not is_last and stock()
-            keeper.close()
+            filler._is_filed = lambda is_last=is_last, stock=filler._is_filed: not is_last and stock()
+            filler.close()
 
     def _fill_disk(self):
         self._storage.is_full = True
         self._machines.look_at_room()
         self._history.stored[self._submission.run] = 0
 
-    def _step(self, ranks, chosen, record, keeper, parts, order, step):
+    def _step(self, ranks, chosen, record, filler, parts, order, step):
         """Each step is an epoch, if the history has draws."""
         state = hashed(self._submission.run, order, step, ranks.rank())
         self._storage.now += STEP_S / ranks.size()
@@ -208,15 +208,15 @@ class Job:
             Attachment(chosen.folder, "", step).write_bytes(b"%d" % state)
         if step == 2:
             record.update(has_named_reading=True)
-        if keeper.voter.plan.skips(keeper.voter.times.reached + 1):
-            keeper.skip_step(step)
+        if filler.voter.plan.skips(filler.voter.times.reached + 1):
+            filler.skip_step(step)
             self._history.unsaved_steps += 1
         else:
-            keeper.mark()
-            keeper.end_step(step, SavedStep(step=step, job=chosen.owner, ranks={ranks.rank(): {}}).stored)
+            filler.mark()
+            filler.end_step(step, SavedStep(step=step, job=chosen.owner, ranks={ranks.rank(): {}}).stored)
         self._storage.is_in_step = False
-        if keeper.voter.is_vote_due:
-            keeper.before_update()
+        if filler.voter.is_vote_due:
+            filler.before_update()
 
     def _resume(self, ranks, order, *, is_last):
         output = Path.cwd()

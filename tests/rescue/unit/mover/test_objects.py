@@ -286,7 +286,7 @@ def test_endpoint_and_addressing_style_are_those_of_the_aws_tools(store, profile
 )
 def test_a_rehearsal_names_the_right_that_the_keys_lack(store, denied, doing):
     store.rule = lambda request: denied in (request.query or [""]) and (403, "AccessDenied")
-    found = verdict.with_bucket(verdict.Verdict(True, ("passed",)), URL, problem_of(URL))
+    found = verdict.with_bucket(verdict.Conclusion(True, ("passed",)), URL, problem_of(URL))
     assert not found.is_same
     assert found.lines[0].startswith(f"rehearsal failed: this node cannot {doing} {URL}: ")
     assert len(store.files) == (denied == "delete")

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from rdzv.rescue.worker import sharing
 from rdzv.rescue.worker.drivers.loop import channel
-from rdzv.rescue.worker.replica_groups import Place
+from rdzv.rescue.worker.replica_groups import NodeRank
 from rdzv.state import exchange
 
 GPUS = 8
@@ -113,7 +113,7 @@ def run_ranks(size, program):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(exchange, "size", lambda: size)
         patch.setattr(exchange, "rank", lambda: mine.rank)
-        patch.setattr(sharing, "place_on_node", lambda: Place(*divmod(mine.rank, GPUS), min(size, GPUS)))
+        patch.setattr(sharing, "place_on_node", lambda: NodeRank(*divmod(mine.rank, GPUS), min(size, GPUS)))
         patch.setattr(channel, "SideThread", lambda: SimpleNamespace(away=nullcontext))
         patch.setattr(channel, "atexit", SimpleNamespace(register=id))
         for rank in range(size):

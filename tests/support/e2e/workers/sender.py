@@ -69,7 +69,7 @@ def main() -> None:
         transfer.send_structure(structure, route)
         try:
             if sys.argv[1:] == ["one"]:
-                route.wait(transfer.Waiting([dist.isend(tensors[()], 1)]))
+                route.wait(transfer.PendingMessages([dist.isend(tensors[()], 1)]))
             while True:  # on a busy machine, the death may come after a whole message
                 transfer.send_tensors(structure, tensors, route, keeps=False)
         except (RuntimeError, RoundBroken):

@@ -59,7 +59,11 @@ class Hazards(Observer):
     """Modules that the user has named may remember their process and write files. Learned ones may not."""
 
     def __init__(
-        self, recorder: Recorder, hooks: Hooks, refuse: Callable[[str], NoReturn], varies: Callable[[str, str], bool]
+        self,
+        recorder: Recorder,
+        hooks: Hooks,
+        refuse: Callable[[str], NoReturn],
+        varies: Callable[[str, str], bool],
     ) -> None:
         """`refuse` leaves out the running module. `varies`: whether this module must not read this variable."""
         import random

@@ -42,7 +42,7 @@ _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, 
 _Memory = ctypes.c_char * SIZE
 
 
-class LogWriter:
+class ImportLogWriter:
     """The worker's side."""
 
     def __init__(self, fd: int) -> None:

@@ -14,14 +14,14 @@ from rendezvousd.common import notices
 from rendezvousd.common.notices import END, HookEvent
 
 
-class Seen(Struct, frozen=True):
+class SeenEvents(Struct, frozen=True):
     """The events that a launcher knows."""
 
     known: notices.SeenEvents = notices.SeenEvents()
     outage_round: int | None = None  # the last try of an outage
 
 
-def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[HookEvent]]:
+def find(seen: SeenEvents, agent: Agent, now: float) -> tuple[SeenEvents, list[HookEvent]]:
     """Return the events that are new in this state of the agent."""
     known, events = notices.find(seen.known, agent.hosts, agent.diagnosis.alerts_printed, now)
     outage_round = seen.outage_round
@@ -35,7 +35,7 @@ def find(seen: Seen, agent: Agent, now: float) -> tuple[Seen, list[HookEvent]]:
         agent.remembered.verdict.is_try and agent.remembered.verdict.was_free
     ):
         outage_round = None
-    return Seen(known, outage_round), events
+    return SeenEvents(known, outage_round), events
 
 
 def of_exit(agent: Agent, end: Exit) -> HookEvent | None:

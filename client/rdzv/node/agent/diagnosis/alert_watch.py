@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import Limits, Reading
-from rdzv.node.agent.diagnosis.stages import ACTIVITY, TABLE, Limit, Row, Sign, WorkerStage
+from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.stages import ACTIVITY, TABLE, Limit, Sign, StageRow, WorkerStage
 from rendezvousd.common.vitals import NO_FIRST_STEP, STALL, Alert, Quiet, Stall
 
 POLL_S = 2.0
@@ -27,7 +27,7 @@ LIMIT_APPLIES = "the round ends at its time limit"
 class Sample(Struct, frozen=True, kw_only=True):
     """What the sampler has found of the workers of a node that are alive."""
 
-    readings: Sequence[Reading] = ()
+    readings: Sequence[WorkerReading] = ()
     signs: Sign = Sign.NONE  # since the last sample
     has_steps: bool = False  # in this round
     has_optimizer: bool = False
@@ -40,13 +40,13 @@ class AlertWatch(Struct, kw_only=True):
     """Follows the workers of a node, round after round. `quiet` and `stall` are its answer; at most one is set."""
 
     after_s: float  # 0: never
-    limits: Limits = Limits()
+    limits: HangLimits = HangLimits()
     services: str = ""  # the names of those that the job needs
     quiet: Quiet | None = None
     stall: Stall | None = None
     _expects_steps: bool = False
     _has_peers: bool = False
-    _row: Row = TABLE[WorkerStage.SET_UP]
+    _row: StageRow = TABLE[WorkerStage.SET_UP]
     _stage: WorkerStage = WorkerStage.SET_UP
     _last: Sample = Sample()
     _at: float | None = None

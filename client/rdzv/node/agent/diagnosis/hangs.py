@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import Limits, Reading
+from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.node.agent.failures import verdicts
 from rdzv.node.agent.model import WORKER_HUNG, Assignment, WorkerGroup
@@ -48,7 +48,7 @@ def latest_seat(agent: Agent, group: WorkerGroup) -> Assignment:
     return status if isinstance(status, Assignment) and status.round_uid == group.round_uid else group.assignment
 
 
-def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:
+def only_warns(limits: HangLimits, seat: Assignment, reading: WorkerReading) -> bool:
     """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
     is_chosen = not limits.for_rescue or reading.starts or reading.sleeps or (reading.is_left and limits.exit_s)
     return not is_chosen and seat.restart_count >= seat.max_restarts

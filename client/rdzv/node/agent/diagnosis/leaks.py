@@ -24,7 +24,7 @@ class Trend(NamedTuple):
     part_s: float  # a time in which the growth shows
 
 
-class Process(NamedTuple):
+class RankProcess(NamedTuple):
     rank: int
     pid: int
     is_worker: bool  # otherwise that rank has started it, as for a loader
@@ -52,7 +52,9 @@ def trend_of(free_bytes: Sequence[int], *, has_steps: bool) -> Trend | None:
     return None
 
 
-def alert(trend: Trend, before: Mapping[Process, int], after: Mapping[Process, int], node: str, limit: int) -> str:
+def alert(
+    trend: Trend, before: Mapping[RankProcess, int], after: Mapping[RankProcess, int], node: str, limit: int
+) -> str:
     """Return the alert, by the bytes of the processes one `part_s` apart. Empty: something else takes the memory."""
     rates = {process: (size - before[process]) / trend.part_s for process, size in after.items() if process in before}
     if sum(rates.values()) < OWN_SHARE * trend.bytes_a_s:

@@ -31,7 +31,7 @@ STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
 
 
-class Limits(Struct, frozen=True, kw_only=True):
+class HangLimits(Struct, frozen=True, kw_only=True):
     """How long a worker may make no progress, in seconds. None: no limit."""
 
     steps_s: float | None = None
@@ -46,7 +46,7 @@ class Limits(Struct, frozen=True, kw_only=True):
         return self.learns or any(it is not None for it in (self.steps_s, self.start_s, self.exit_s, self.sleep_s))
 
 
-class Reading(Struct, frozen=True, kw_only=True):
+class WorkerReading(Struct, frozen=True, kw_only=True):
     """What a worker's page and its process show."""
 
     changed: int  # another value than last time: it has made progress; 0: it has never reported any
@@ -78,7 +78,7 @@ class Reading(Struct, frozen=True, kw_only=True):
         return not self.changed or (self.stage is Stage.STARTING and not self.phase)
 
 
-class Idle(Struct, frozen=True, kw_only=True):
+class IdleTime(Struct, frozen=True, kw_only=True):
     """How long a worker has made no progress, and how long it may. Both in seconds; a limit of 0 is none."""
 
     idle_s: float
@@ -98,9 +98,9 @@ class Idle(Struct, frozen=True, kw_only=True):
 class ProgressWatch(Struct):
     """Counts the time without progress of each worker, round after round."""
 
-    limits: Limits
+    limits: HangLimits
     _at: float | None = None  # of the last poll
-    _idle: dict[int, tuple[Reading, float]] = field(default_factory=dict)  # by local rank
+    _idle: dict[int, tuple[WorkerReading, float]] = field(default_factory=dict)  # by local rank
     _slept: dict[int, float] = field(default_factory=dict)  # by local rank: seconds without interruption
     _longest: dict[str, float] = field(default_factory=dict)  # by phase: the longest time without progress
     _first_step_s: float = 0.0  # with `for_rescue`: the last of the first steps
@@ -109,7 +109,7 @@ class ProgressWatch(Struct):
     def begin_round(self) -> None:
         self._at, self._idle, self._slept, self._after_phase = None, {}, {}, {}
 
-    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
+    def update(self, readings: Mapping[int, WorkerReading], now: float) -> dict[int, IdleTime]:
         """Return the state of each worker. `now` is in seconds of any monotonic clock."""
         passed_s = 0.0 if self._at is None else min(now - self._at, TICK_MAX_S)
         self._at = now
@@ -126,13 +126,13 @@ class ProgressWatch(Struct):
             self._idle[rank] = reading, idle_s
             limit_s = self.limit_s(reading)
             is_awaited = self._is_awaited(rank, reading, passed_s, limit_s)
-            found[rank] = Idle(idle_s=idle_s, limit_s=limit_s, is_awaited=is_awaited)
+            found[rank] = IdleTime(idle_s=idle_s, limit_s=limit_s, is_awaited=is_awaited)
             slept_s = self._slept[rank] = self._slept.get(rank, 0.0) + passed_s if reading.sleeps else 0.0
             if self.limits.sleep_s is not None and slept_s >= self.limits.sleep_s:
-                found[rank] = Idle(idle_s=slept_s, limit_s=self.limits.sleep_s)
+                found[rank] = IdleTime(idle_s=slept_s, limit_s=self.limits.sleep_s)
         return found
 
-    def _learn(self, reading: Reading, took_s: float) -> None:
+    def _learn(self, reading: WorkerReading, took_s: float) -> None:
         if reading.starts:
             return
         if self.limits.for_rescue and reading.stage is Stage.FIRST_STEPS and not reading.phase:
@@ -140,7 +140,7 @@ class ProgressWatch(Struct):
         else:
             self._longest[reading.phase] = max(self._longest.get(reading.phase, 0.0), took_s)
 
-    def _is_awaited(self, rank: int, reading: Reading, passed_s: float, limit_s: float) -> bool:
+    def _is_awaited(self, rank: int, reading: WorkerReading, passed_s: float, limit_s: float) -> bool:
         """Return whether others may wait for this worker. After its phase, they get the time of a step."""
         if reading.phase:
             self._after_phase[rank] = 0.0
@@ -150,7 +150,7 @@ class ProgressWatch(Struct):
         is_new = reading.stage is Stage.FIRST_STEPS or self._after_phase.get(rank, limit_s) < limit_s
         return is_new and limit_s > 0
 
-    def limit_s(self, reading: Reading) -> float:
+    def limit_s(self, reading: WorkerReading) -> float:
         """Return how long this worker may make no progress before it hangs; 0: no limit."""
         limits = self.limits
         match TABLE[self._stage_of(reading)].limit:
@@ -167,7 +167,7 @@ class ProgressWatch(Struct):
             case _:
                 return self.step_limit_s()
 
-    def _stage_of(self, reading: Reading) -> WorkerStage:
+    def _stage_of(self, reading: WorkerReading) -> WorkerStage:
         if reading.is_left and self.limits.exit_s is not None:  # otherwise it keeps the limit that it has
             return WorkerStage.LEFT
         if reading.done or reading.has_finished:
@@ -178,7 +178,7 @@ class ProgressWatch(Struct):
             return WorkerStage.PHASE
         return WorkerStage.FIRST_STEPS if reading.stage is Stage.FIRST_STEPS else WorkerStage.STEPS
 
-    def _phase_limit_s(self, reading: Reading) -> float:
+    def _phase_limit_s(self, reading: WorkerReading) -> float:
         if reading.is_paced:
             return self.step_limit_s()
         if reading.is_save:
@@ -187,7 +187,7 @@ class ProgressWatch(Struct):
             return reading.phase_limit_s if self.limits.learns or self.limits.steps_s is not None else 0.0
         return self._learnt_s(reading.phase) if self.limits.learns and self._longest_s(reading.phase) else 0.0
 
-    def limit_of(self, rank: int, reading: Reading) -> float:
+    def limit_of(self, rank: int, reading: WorkerReading) -> float:
         """Return the same, with what is known of the present pause of this local rank."""
         return self.limit_s(reading)
 
@@ -214,12 +214,12 @@ class BusyWatch(Struct, kw_only=True):
     _checks: dict[int, int] = field(default_factory=dict)  # by local rank, at the first poll
     _phases: dict[int, tuple[int, int]] = field(default_factory=dict)  # by local rank: its phase, and the step in it
 
-    def update(self, readings: Mapping[int, Reading], waited_s: float) -> dict[int, str]:
+    def update(self, readings: Mapping[int, WorkerReading], waited_s: float) -> dict[int, str]:
         """Return what each busy worker does, by local rank. `waited_s`: since the wait began."""
         running = ((rank, it) for rank, it in readings.items() if not it.is_halted)
         return {rank: why for rank, it in running if (why := self._why(rank, it, waited_s))}
 
-    def _why(self, rank: int, it: Reading, waited_s: float) -> str:
+    def _why(self, rank: int, it: WorkerReading, waited_s: float) -> str:
         checks = self._checks.setdefault(rank, it.checks)
         if it.phase and not self._trains_in_phase(rank, it):
             # A phase ends the wait at its own timeout, also if the worker cannot hang in it.
@@ -235,7 +235,7 @@ class BusyWatch(Struct, kw_only=True):
         is_between = it.in_loop and (self.must_leave or 0 < it.checks == checks)
         return "has not reached its next step" if is_between else ""
 
-    def _trains_in_phase(self, rank: int, it: Reading) -> bool:
+    def _trains_in_phase(self, rank: int, it: WorkerReading) -> bool:
         number, step = self._phases.get(rank, (-1, 0))
         if number != it.phase_number:
             step = it.step
@@ -243,7 +243,7 @@ class BusyWatch(Struct, kw_only=True):
         return it.step > step + 1
 
 
-def all_save(readings: Mapping[int, Reading], *, has_snapshots: bool = False) -> bool:
+def all_save(readings: Mapping[int, WorkerReading], *, has_snapshots: bool = False) -> bool:
     """Return whether an agreed stop keeps work that these workers would lose otherwise."""
     needed_calls = 1 if has_snapshots else LOOP_CALLS  # such a training makes a call in each step
     return bool(readings) and all(it.calls >= needed_calls and not it.in_loop for it in readings.values())

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.diagnosis import limits
-from rdzv.node.agent.diagnosis.limits import Idle, ProgressWatch, Reading
+from rdzv.node.agent.diagnosis.limits import IdleTime, ProgressWatch, WorkerReading
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.page.layout import CHECKPOINT, NO_STEP
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause, WorkerPause
@@ -61,7 +61,7 @@ class Look(Struct, frozen=True, kw_only=True):
 class PauseWatch:
     """One worker, from one report of progress to the next."""
 
-    def __init__(self, reading: Reading, stopped: StoppedPause | None) -> None:
+    def __init__(self, reading: WorkerReading, stopped: StoppedPause | None) -> None:
         """`stopped`: the job's last hang, if it was at this step."""
         self.reading = reading
         self.idle_s = 0.0
@@ -229,19 +229,21 @@ class HangWatch(ProgressWatch):
         self.watches = {}
         self._ended = {}
 
-    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
+    def update(self, readings: Mapping[int, WorkerReading], now: float) -> dict[int, IdleTime]:
         found = super().update(readings, now)
         extend = self._extend_default if self.limits.for_rescue else self._extend_counted
         self.watches = extend(readings, found)
         return found
 
-    def excuse(self, ranks: Collection[int]) -> dict[int, Idle]:
+    def excuse(self, ranks: Collection[int]) -> dict[int, IdleTime]:
         """In place of `update`, while the launcher holds its workers up. All limits begin anew afterwards."""
         self.begin_round()
         self._after_phase = dict.fromkeys(ranks, 0.0)  # the others will need the time of a step to follow
-        return dict.fromkeys(ranks, Idle(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=WorkerPause(works=True)))
+        return dict.fromkeys(ranks, IdleTime(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=WorkerPause(works=True)))
 
-    def _extend_counted(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
+    def _extend_counted(
+        self, readings: Mapping[int, WorkerReading], found: dict[int, IdleTime]
+    ) -> dict[int, PauseWatch]:
         """Change the limits in `found`, and return the pauses."""
         watches: dict[int, PauseWatch] = {}
         for rank, reading in readings.items():
@@ -262,7 +264,9 @@ class HangWatch(ProgressWatch):
                 found[rank] = replace(found[rank], limit_s=0.0, is_awaited=True)
         return watches
 
-    def _extend_default(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
+    def _extend_default(
+        self, readings: Mapping[int, WorkerReading], found: dict[int, IdleTime]
+    ) -> dict[int, PauseWatch]:
         """Change the limits in `found`, and return the pauses."""
         watches = {}
         for rank, reading in readings.items():
@@ -279,25 +283,25 @@ class HangWatch(ProgressWatch):
                 found[rank] = self._extended(rank, found[rank], watch)
         return watches
 
-    def _is_default(self, reading: Reading) -> bool:
+    def _is_default(self, reading: WorkerReading) -> bool:
         """Return whether no user has chosen the limit of this worker."""
         has_exit_limit = reading.is_left and self.limits.exit_s is not None
         is_over = reading.done or reading.has_finished
         return not (reading.starts or is_over or reading.phase_limit_s or has_exit_limit)
 
-    def _extended(self, rank: int, idle: Idle, watch: PauseWatch) -> Idle:
+    def _extended(self, rank: int, idle: IdleTime, watch: PauseWatch) -> IdleTime:
         pause = watch.evidence()
         if pause.works:
             self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
         return replace(idle, limit_s=watch.limit_s(), is_awaited=idle.is_awaited or pause.works, pause=pause)
 
-    def limit_of(self, rank: int, reading: Reading) -> float:
+    def limit_of(self, rank: int, reading: WorkerReading) -> float:
         watch = self.watches.get(rank)
         if not self.limits.for_rescue or watch is None or watch.reading.changed != reading.changed or not watch.usual_s:
             return self.limit_s(reading)
         return watch.limit_s()
 
-    def _stopped_at(self, reading: Reading) -> StoppedPause | None:
+    def _stopped_at(self, reading: WorkerReading) -> StoppedPause | None:
         """Return the job's last hang, if this worker is at its step."""
         stopped = self.known.stopped
         if stopped is None or stopped.step is None:
@@ -307,12 +311,12 @@ class HangWatch(ProgressWatch):
         # It has finished no step since its resume. Ranks may have been a step apart at the hang.
         return stopped if self.after_step is not None and abs(self.after_step - stopped.step) <= 1 else None
 
-    def _learn(self, reading: Reading, took_s: float) -> None:
+    def _learn(self, reading: WorkerReading, took_s: float) -> None:
         """The default limit learns later, in `_end`. A true hang also ends with a report, when its rescue begins."""
         if not self.limits.for_rescue:
             super()._learn(reading, took_s)
 
-    def _end(self, rank: int, watch: PauseWatch, after: Reading) -> None:
+    def _end(self, rank: int, watch: PauseWatch, after: WorkerReading) -> None:
         """Note the end of a pause, and learn from it as soon as the training has gone on."""
         watch.idle_s += limits.TICK_S
         ended = self._ended.setdefault(rank, [])

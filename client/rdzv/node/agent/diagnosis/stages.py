@@ -53,19 +53,19 @@ class Limit(enum.Enum):
     EXIT = "--exit-timeout"
 
 
-class Row(Struct, frozen=True):
+class StageRow(Struct, frozen=True):
     signs: Sign  # each of them restarts the quiet time
     alert: str  # its kind, once the quiet time reaches --warn-after
     limit: Limit
 
 
 TABLE = {
-    WorkerStage.SET_UP: Row(LIFE, STALL, Limit.START),
-    WorkerStage.JOINING: Row(Sign.NONE, NO_FIRST_STEP, Limit.START),
-    WorkerStage.STEP_DUE: Row(Sign.NONE, NO_FIRST_STEP, Limit.START),
-    WorkerStage.FIRST_STEPS: Row(LIFE, STALL, Limit.FIRST_STEPS),
-    WorkerStage.STEPS: Row(LIFE, STALL, Limit.STEP),
-    WorkerStage.PHASE: Row(LIFE, STALL, Limit.PHASE),
-    WorkerStage.FINISHED: Row(LIFE, STALL, Limit.EXIT),
-    WorkerStage.LEFT: Row(Sign.STEP | Sign.REPORT, NO_EXIT, Limit.EXIT),
+    WorkerStage.SET_UP: StageRow(LIFE, STALL, Limit.START),
+    WorkerStage.JOINING: StageRow(Sign.NONE, NO_FIRST_STEP, Limit.START),
+    WorkerStage.STEP_DUE: StageRow(Sign.NONE, NO_FIRST_STEP, Limit.START),
+    WorkerStage.FIRST_STEPS: StageRow(LIFE, STALL, Limit.FIRST_STEPS),
+    WorkerStage.STEPS: StageRow(LIFE, STALL, Limit.STEP),
+    WorkerStage.PHASE: StageRow(LIFE, STALL, Limit.PHASE),
+    WorkerStage.FINISHED: StageRow(LIFE, STALL, Limit.EXIT),
+    WorkerStage.LEFT: StageRow(Sign.STEP | Sign.REPORT, NO_EXIT, Limit.EXIT),
 }

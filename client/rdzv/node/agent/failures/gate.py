@@ -86,7 +86,7 @@ def apply(agent: Agent, fact: HardwareRead | CommandChecked | Unreaped, now: flo
     return _conclude(agent, replace(gate, pending=(*gate.pending, *failed)), now)
 
 
-def _read(agent: Agent, reading: hardware_readings.Reading, now: float) -> Step:
+def _read(agent: Agent, reading: hardware_readings.HardwareReading, now: float) -> Step:
     gate, warnings = agent.failures.gate, list(hardware.warnings(reading))
     found, doubts = hardware.findings(reading), hardware.doubts(gate.baseline, reading)
     follows_round = not gate.is_known and bool(gate.after)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 
-from rdzv.node.agent.hardware_readings import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, HardwareReading
 from rendezvousd.common.model import Finding
 from rendezvousd.common.text import first_few
 
@@ -54,7 +54,7 @@ class Baseline(Struct, frozen=True, kw_only=True):
     ecc_errors: Mapping[int, int] = field(default_factory=dict)  # in the last reading
     memory: Mapping[int, int] = field(default_factory=dict)  # bytes in use before the first round
 
-    def after(self, reading: Reading, *, resets_memory: bool) -> Baseline:
+    def after(self, reading: HardwareReading, *, resets_memory: bool) -> Baseline:
         """Return the baseline with this reading. `resets_memory`: no memory in use belongs to this job."""
         gpus = reading.gpus.items()
         memory = {at: it.used_bytes for at, it in gpus if it.used_bytes is not None}
@@ -66,26 +66,26 @@ class Baseline(Struct, frozen=True, kw_only=True):
         )
 
 
-class Failed(Struct, frozen=True, kw_only=True):
+class RoundFailures(Struct, frozen=True, kw_only=True):
     """How the workers of this node have failed in its last round. Secondary failures do not count."""
 
     by_itself: bool = False
     by_its_script: bool = False  # with an exception that is no error of CUDA or NCCL
 
 
-def failed(texts: Iterable[str]) -> Failed:
+def failed(texts: Iterable[str]) -> RoundFailures:
     """Classify the texts of failures that are not secondary."""
     own = ["Traceback (most recent call last)" in text and not _GPU_ERROR.search(text) for text in texts]
-    return Failed(by_itself=bool(own), by_its_script=bool(own) and all(own))
+    return RoundFailures(by_itself=bool(own), by_its_script=bool(own) and all(own))
 
 
-def findings(reading: Reading) -> tuple[Finding, ...]:
+def findings(reading: HardwareReading) -> tuple[Finding, ...]:
     """Return what makes the node unfit."""
     texts = [f"{it.name} {why}" for it in reading.gpus.values() if it.is_proof and (why := _broken(it))]
     return (Finding(check=GPU, text=listed(texts)),) if texts else ()
 
 
-def doubts(baseline: Baseline, reading: Reading) -> tuple[str, ...]:
+def doubts(baseline: Baseline, reading: HardwareReading) -> tuple[str, ...]:
     """Return what makes the node degraded. NCCL may not use a link or a port, or may do without it."""
     gpus = reading.gpus.items()
     down = {it.name: sorted(link for link in it.links_down if (at, link) in baseline.links) for at, it in gpus}
@@ -104,7 +104,7 @@ def _broken(gpu: GpuReading) -> str:
     return "has failed to remap a row of its memory" if gpu.remap_failed else ""
 
 
-def warnings(reading: Reading) -> Iterator[str]:
+def warnings(reading: HardwareReading) -> Iterator[str]:
     """Yield what users should know of a node that can still train."""
     if reading.unknown:
         yield reading.unknown
@@ -115,14 +115,16 @@ def warnings(reading: Reading) -> Iterator[str]:
             yield f"{gpu.name} remaps a row of its memory at its next reset"
 
 
-def held_memory(baseline: Baseline, reading: Reading) -> dict[str, int]:
+def held_memory(baseline: Baseline, reading: HardwareReading) -> dict[str, int]:
     """Return by how many bytes the use has grown since before the first round, for each GPU on which that is much."""
     gpus = ((it, baseline.memory[at]) for at, it in reading.gpus.items() if at in baseline.memory)
     more = ((it, (it.used_bytes or 0) - before) for it, before in gpus)
     return {it.name: size for it, size in more if size > MEMORY_SLACK * it.total_bytes}
 
 
-def events(baseline: Baseline, reading: Reading, new_doubts: Iterable[str], how: Failed) -> tuple[str, bool]:
+def events(
+    baseline: Baseline, reading: HardwareReading, new_doubts: Iterable[str], how: RoundFailures
+) -> tuple[str, bool]:
     """Return what has happened to the hardware since the last reading, and whether it explains the failure of the
     round. An event that may be harmless does not explain a failure that has another explanation."""
     xids = [(name, xid) for name, xid in dict.fromkeys(reading.xids) if xid not in SILENT_XIDS]
@@ -149,7 +151,7 @@ def events(baseline: Baseline, reading: Reading, new_doubts: Iterable[str], how:
     return listed(others), False
 
 
-def domain(reading: Reading) -> str:
+def domain(reading: HardwareReading) -> str:
     """Return the NVLink domain of the node. Empty: it has none, or its GPUs are in several."""
     domains = {gpu.domain for gpu in reading.gpus.values() if gpu.domain}
     return domains.pop() if len(domains) == 1 else ""

@@ -21,7 +21,7 @@ class HeldStop(Struct, frozen=True, kw_only=True):
     is_final: bool = False  # it waits for no busy worker
 
 
-class SetUp(Struct, frozen=True, kw_only=True):
+class LateSetUp(Struct, frozen=True, kw_only=True):
     number: int = 0  # counts the starts
     uid: str = ""  # stands for the round in the facts about these workers; empty: there are none
     round: int = 0  # that ran at the last start
@@ -36,4 +36,4 @@ class InProcessState(Struct, frozen=True, kw_only=True):
     loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
     holders: frozenset[int] = frozenset()  # those of them that have left their last round with the whole state
     held_stop: HeldStop | None = None
-    set_up: SetUp = SetUp()
+    set_up: LateSetUp = LateSetUp()

@@ -20,7 +20,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.facts import LeaveRequested, LinkClosed, LoopChanged
 from rdzv.node.agent.inprocess.state import HeldStop
 from rdzv.node.agent.membership.agreed_stop import echo_left_s
-from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, LoopPhase, Watch
+from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, LoopPhase, WatchReason
 from rdzv.node.agent.orders import (
     Dismiss,
     GiveUp,
@@ -162,8 +162,8 @@ def last_stop(agent: Agent) -> Stop | None:
 def _awaits_first_look(agent: Agent, held: HeldStop) -> bool:
     """A launcher that was paused may reach the deadline before it has seen whether its workers are busy."""
     group = agent.worker_group
-    is_unseen = group is not None and group.watched is not Watch.LEAVE
-    return is_unseen and not held.is_final and busy.watch(agent) is Watch.LEAVE
+    is_unseen = group is not None and group.watched is not WatchReason.LEAVE
+    return is_unseen and not held.is_final and busy.watch(agent) is WatchReason.LEAVE
 
 
 def _stop_others(agent: Agent, order: Stop, now: float) -> Step:

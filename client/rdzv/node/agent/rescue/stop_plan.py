@@ -24,7 +24,7 @@ class Choice(enum.Enum):
     BOTH = "write the snapshot at hand beside the step under way"
 
 
-class Situation(Struct, frozen=True, kw_only=True):
+class StopSituation(Struct, frozen=True, kw_only=True):
     """One node at one instant of a stop. Times are in seconds."""
 
     notice_s: float  # from the notice to the deadline
@@ -62,7 +62,7 @@ class Situation(Struct, frozen=True, kw_only=True):
         return latest_s
 
 
-class StopPlan(Struct, frozen=True, kw_only=True):
+class SavePlan(Struct, frozen=True, kw_only=True):
     choice: Choice
     holds: bool  # the workers get no more time to reach the agreed stop
     may_write: bool  # the snapshot at hand can be written beside the workers, and delays no later write
@@ -70,7 +70,7 @@ class StopPlan(Struct, frozen=True, kw_only=True):
     allows_further_step: bool  # for a trainer that has not read the agreed one
 
 
-def decide(now: Situation) -> StopPlan:
+def decide(now: StopSituation) -> SavePlan:
     """Return what the node does at this instant. It always writes its newest snapshot once its workers have ended.
 
     Rule "Safe first": A stop waits for a step only while the snapshot at hand could still be written afterwards. It
@@ -82,7 +82,7 @@ def decide(now: Situation) -> StopPlan:
     is_worth_it = max(now.rest_s, now.settled_s) >= SOON_S
     further_s = MARGIN * max(now.step_s, now.stepped_s) + now.copy_s
     is_over = choice is Choice.AT_HAND or now.waited_s >= _patience_s(now)
-    return StopPlan(
+    return SavePlan(
         choice=choice,
         holds=is_over and not now.has_stopped,
         may_write=choice is Choice.BOTH and is_worth_it and not now.has_stopped,
@@ -91,7 +91,7 @@ def decide(now: Situation) -> StopPlan:
     )
 
 
-def _choose(now: Situation) -> Choice:
+def _choose(now: StopSituation) -> Choice:
     if now.is_cut_off and now.has_snapshot:
         return Choice.AT_HAND
     if now.is_safe or now.latest_s == math.inf:
@@ -101,7 +101,7 @@ def _choose(now: Situation) -> Choice:
     return Choice.STEP if now.waited_s + now.rest_s <= now.latest_s else Choice.AT_HAND
 
 
-def _patience_s(now: Situation) -> float:
+def _patience_s(now: StopSituation) -> float:
     """Return how long after the notice the workers may take to reach the agreed stop."""
     if not now.is_bare or (now.is_further_step and not now.is_safe):
         return now.latest_s

@@ -8,12 +8,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import WorkersSeen
-from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, LoopPhase, Watch, WorkerGroup
+from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, LoopPhase, WatchReason, WorkerGroup
 from rdzv.node.agent.state import Agent, Step
 from rendezvousd.common.model import WorkerGroupPhase
 
 
-def watch(agent: Agent) -> Watch | None:
+def watch(agent: Agent) -> WatchReason | None:
     """Return what the launcher must look at the workers for. None: for nothing."""
     group, desired = agent.worker_group, agent.desired_state
     if not agent.config.watches_work or group is None or desired is None or agent.leaving_for_good:
@@ -21,12 +21,12 @@ def watch(agent: Agent) -> Watch | None:
     if agent.config.service:
         return None
     if agent.inprocess.held_stop is not None:
-        return Watch.LEAVE
+        return WatchReason.LEAVE
     if agent.is_current:
-        return Watch.ANSWER if desired.work.asks else None
+        return WatchReason.ANSWER if desired.work.asks else None
     runs = group.phase is WorkerGroupPhase.RUNNING and not group.cannot_continue and not group.stop_prepared
     is_stopped = runs and LoopPhase.IN not in agent.inprocess.loops.values()
-    return Watch.END_PHASES if is_stopped and agent.break_kind in CHOSEN else None
+    return WatchReason.END_PHASES if is_stopped and agent.break_kind in CHOSEN else None
 
 
 def seen(worker_group: WorkerGroup, fact: WorkersSeen) -> WorkerGroup:
@@ -38,8 +38,8 @@ def follow(agent: Agent, now: float) -> Step:
     group, wanted = agent.worker_group, watch(agent)
     if group is not None and group.watched not in (None, wanted):
         agent = replace(agent, worker_group=replace(group, watched=None, busy=(), saves=False))
-    if (wanted is Watch.END_PHASES) != (agent.work.phases_since is not None):
-        agent = agent.with_work(phases_since=now if wanted is Watch.END_PHASES else None)
+    if (wanted is WatchReason.END_PHASES) != (agent.work.phases_since is not None):
+        agent = agent.with_work(phases_since=now if wanted is WatchReason.END_PHASES else None)
     return agent, []
 
 
@@ -55,7 +55,7 @@ def phases_due_at(agent: Agent) -> float | None:
 def spares_busy_workers(agent: Agent) -> bool:
     """Return whether workers that have not left their round in time are waited for, instead of killed."""
     group, desired = agent.worker_group, agent.desired_state
-    if group is None or watch(agent) is not Watch.LEAVE or not group.busy or agent.break_kind == WORKER_HUNG:
+    if group is None or watch(agent) is not WatchReason.LEAVE or not group.busy or agent.break_kind == WORKER_HUNG:
         return False
     is_held = agent.holds_state or (desired is not None and desired.work.state_is_held)
     return not is_held or agent.break_kind in CHOSEN

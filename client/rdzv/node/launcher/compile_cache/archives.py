@@ -34,7 +34,7 @@ _TUNER = b"CachingAutotuner"  # a pickled one has the paths of the host that has
 _OWN_FOLDER = b"<rdzv-compile-cache>"  # Triton lists the files of a kernel by absolute paths
 
 
-class Refused(OSError):
+class UnsafeArchive(OSError):
     """A file or folder must not be used. The text is for users."""
 
 
@@ -67,7 +67,7 @@ class Archives:
             if path.name not in self._taken:
                 with self._skipping(path), self._open(path) as archive:
                     if sum(it.file_size for it in archive.infolist()) > shutil.disk_usage(self._local).free / 2:
-                        raise Refused(f"{self._local} has too little space for {path.name}")
+                        raise UnsafeArchive(f"{self._local} has too little space for {path.name}")
                     # Triton takes a kernel for complete if its folder has the list of its files.
                     names = sorted(archive.namelist(), key=lambda name: (os.path.dirname(name), _is_list(name)))
                     for _, of_folder in groupby(names, os.path.dirname):
@@ -111,7 +111,7 @@ class Archives:
                         archive.writestr(name, _with_folder(name, data, bytes(self._local), _OWN_FOLDER))
                         if file.tell() > CAP_BYTES:
                             self._settled.update(names)
-                            raise Refused(f"the new files are larger than the cap of {CAP_BYTES >> 20} MiB")
+                            raise UnsafeArchive(f"the new files are larger than the cap of {CAP_BYTES >> 20} MiB")
                 file.flush()
                 os.fsync(fd)
         except OSError:
@@ -150,7 +150,7 @@ class Archives:
             _check_owner(path, os.fstat(file.fileno()), stat.S_IFREG)  # the path may lead elsewhere by now
             with zipfile.ZipFile(file) as archive:
                 if any({"", ".", ".."}.intersection(name.split("/")) for name in archive.namelist()):
-                    raise Refused(f"{path} names a file outside the cache")
+                    raise UnsafeArchive(f"{path} names a file outside the cache")
                 if any(it.header_offset < 0 or it.compress_type not in _METHODS for it in archive.infolist()):
                     raise zipfile.BadZipFile  # reading would raise an OSError, as for a fault of the disk
                 self._indexes[path.name] = archive.namelist()
@@ -162,10 +162,10 @@ class Archives:
         try:
             with suppress(FileNotFoundError):  # another launcher has removed it
                 yield
-        except Refused as error:
+        except UnsafeArchive as error:
             self._warn(error)
         except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError):
-            self._warn(Refused(f"{path} is damaged"))
+            self._warn(UnsafeArchive(f"{path} is damaged"))
             self._rejected.add(path.name)
             self._settled.difference_update(self._indexes.get(path.name, ()))  # some may have been taken
             path.unlink(missing_ok=True)
@@ -212,7 +212,7 @@ class Archives:
         paths = (it for it in self._folder.parent.glob("*/*.zip") if _ARCHIVE.fullmatch(it.name))
         total = 0
         for path in sorted(paths, key=lambda it: it.name, reverse=True):
-            with suppress(FileNotFoundError, Refused):
+            with suppress(FileNotFoundError, UnsafeArchive):
                 _check_owner(path.parent, path.parent.lstat(), stat.S_IFDIR)
                 _check_owner(path, status := path.lstat(), stat.S_IFREG)
                 total += status.st_size
@@ -222,7 +222,7 @@ class Archives:
 
 def _check_owner(path: Path, status: os.stat_result, kind: int) -> None:
     if stat.S_IFMT(status.st_mode) != kind or status.st_uid != os.geteuid() or status.st_mode & 0o022:
-        raise Refused(f"{path} is a link, belongs to another user, or can be written by other users")
+        raise UnsafeArchive(f"{path} is a link, belongs to another user, or can be written by other users")
 
 
 def _with_folder(name: str, data: bytes, old: bytes, new: bytes) -> bytes:

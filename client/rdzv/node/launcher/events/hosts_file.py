@@ -32,7 +32,7 @@ _OTHER_TIME = re.compile(r"\d+[-/.:]\d|\d{8}")
 
 
 @dataclass(frozen=True)
-class Entry:
+class ListedHost:
     host: str
     unix_s: float | None  # None: it does not expire
     reason: str
@@ -47,7 +47,7 @@ def is_same_host(one: str, other: str) -> bool:
     return f"{long}.".startswith(f"{short}.")
 
 
-def read(path: str, unix_s: float, machine: str = "") -> tuple[list[Entry], list[str]]:
+def read(path: str, unix_s: float, machine: str = "") -> tuple[list[ListedHost], list[str]]:
     """Return the entries that apply, and what is wrong with the lines. Raises OSError and ValueError.
 
     `machine` is the name of this host, which helps to recognise a line with two hosts.
@@ -73,7 +73,7 @@ def read(path: str, unix_s: float, machine: str = "") -> tuple[list[Entry], list
     return entries, problems
 
 
-def _second_host(entry: Entry, machine: str) -> str:
+def _second_host(entry: ListedHost, machine: str) -> str:
     """Return a word of a person's reason that is this machine, or differs from the line's host only in its numbers."""
     if entry.unix_s is not None:
         return ""
@@ -152,7 +152,7 @@ def _stays(line: str, replaced: Collection[str], unix_s: float) -> bool:
     return not entry.has_expired(unix_s) and not any(is_same_host(entry.host, host) for host in replaced)
 
 
-def _parse(line: str) -> Entry | None:
+def _parse(line: str) -> ListedHost | None:
     """Return None for a comment. A time without a zone is local. Raises ValueError."""
     line = line.strip()
     if not line or line.startswith("#"):
@@ -165,7 +165,7 @@ def _parse(line: str) -> Entry | None:
     if time is None:
         if _OTHER_TIME.match(rest):
             raise ValueError(f"expected a time such as 2026-01-31T23:00:00Z, not {rest.split()[0][:60]!r}")
-        return Entry(found["host"], None, rest)
+        return ListedHost(found["host"], None, rest)
     zone = (time["zone"] or "").replace("Z", "+00:00")
     instant = datetime.fromisoformat(f"{time['day']}T{time['clock'] or '23:59:59'}{zone}")
-    return Entry(found["host"], instant.timestamp(), rest[time.end() :])
+    return ListedHost(found["host"], instant.timestamp(), rest[time.end() :])

@@ -13,11 +13,11 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.failures.gate import MEMORY_WAIT_S
-from rdzv.node.agent.hardware_readings import Reading
+from rdzv.node.agent.hardware_readings import HardwareReading
 from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health.gpus import QUERY_S, START_S, Gpus
-from rdzv.node.launcher.health.infiniband import ROOT, Ports
+from rdzv.node.launcher.health.infiniband import ROOT, RdmaPorts
 from rdzv.node.launcher.health.script_choice import VISIBLE, ScriptChoice, script_choice
 from rdzv.node.launcher.shell_command import END_S, ShellCommand
 from rdzv.node.processes.facts import HelperEnded
@@ -47,7 +47,7 @@ class HealthChecks:
             count = len(visible.split(",")) if visible and are_used else None
         self._gpus = Gpus(environ, visible, count, supervisor, tasks) if has_gpus else None
         chosen = {name: value for name, value in choice.variables.items() if value}
-        ports = Ports({**environ, **chosen}) if has_ports else None
+        ports = RdmaPorts({**environ, **chosen}) if has_ports else None
         self._ports = ports if ports is not None and ports.exist else None
         self._command = (
             ShellCommand("--health-command", options.health_command, options.health_timeout_s, environ, supervisor)
@@ -55,7 +55,7 @@ class HealthChecks:
             else None
         )
         self._running_command: asyncio.Task[None] | None = None
-        self._last = Reading()
+        self._last = HardwareReading()
         has_amd = options.health_checks != "off" and has_amd_driver() and not has_nvidia_driver(environ)
         self._unchecked = "the GPU health checks are off, because they do not support AMD's GPUs" * has_amd
         self.reads_hardware = self._gpus is not None or self._ports is not None or has_amd
@@ -101,7 +101,7 @@ class HealthChecks:
             self._command.ended(fact)
 
     async def _read(self, number: int, *, is_afresh: bool = False) -> None:
-        reading = Reading(unknown=self._unchecked)
+        reading = HardwareReading(unknown=self._unchecked)
         if self._gpus is not None:
             reading = await (self._gpus.read_afresh() if is_afresh else self._gpus.read())
         if self._ports is not None:

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.node.agent.hardware_readings import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, HardwareReading
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
@@ -62,7 +62,7 @@ class Gpus:
         async with self._asking:
             self._end_probe()
 
-    async def read_afresh(self) -> Reading:
+    async def read_afresh(self) -> HardwareReading:
         """Return the reading of a new process, after workers have failed at their start. An error of NVML then proves
         that the GPUs which it has known are gone."""
         xids = (await self.read()).xids if self._probe is not None else ()
@@ -71,14 +71,14 @@ class Gpus:
         if self._error:
             trouble = f"can no longer be opened: {self._error}"
             gpus = {at: GpuReading(name=name, trouble=trouble) for at, name in self._names.items()}
-            reading = Reading(gpus=gpus) if gpus else reading
+            reading = HardwareReading(gpus=gpus) if gpus else reading
         return replace(reading, xids=(*xids, *reading.xids))
 
-    async def read(self) -> Reading:
+    async def read(self) -> HardwareReading:
         """Return the state of the GPUs, and their Xids since the last call."""
         xids: tuple[tuple[str, int], ...] = ()
         if self._has_no_driver:
-            return Reading()
+            return HardwareReading()
         async with self._asking:
             if self._probe is not None and self._probe[0].at_eof():  # it was killed
                 self._end_probe()
@@ -99,9 +99,9 @@ class Gpus:
                 self._end_probe()
                 self._has_no_driver = reply.get("code") in _NO_DRIVER and not self._names
                 unknown = "" if self._has_no_driver else f"the GPUs are not checked: {reply['error']}"
-                return Reading(xids=xids, unknown=unknown)
+                return HardwareReading(xids=xids, unknown=unknown)
         self.driver = reply["driver"] or ""
-        return Reading(gpus=self._readings(reply["gpus"]), xids=xids)
+        return HardwareReading(gpus=self._readings(reply["gpus"]), xids=xids)
 
     def _end_probe(self) -> None:
         if self._probe is not None:

@@ -20,7 +20,7 @@ SITE_CONF = "/etc/nccl.conf"
 _ACTIVE = ("4", "5")  # ACTIVE and ACTIVE_DEFER, which is a short error that the port recovers from
 
 
-class Ports:
+class RdmaPorts:
     """The ports of this host, by names like "mlx5_0:1"."""
 
     def __init__(self, environ: Mapping[str, str], root: str = ROOT, devices: str = DEVICES) -> None:

@@ -32,7 +32,7 @@ TROUBLES = {nvml.NVML_ERROR_GPU_IS_LOST: "is lost", nvml.NVML_ERROR_RESET_REQUIR
 _queries = itertools.count()
 
 
-class Trouble(Exception):
+class GpuError(Exception):
     """NVML cannot use a GPU, and this shows a fault. The text is the end of a sentence about the GPU."""
 
 
@@ -54,19 +54,19 @@ class FabricInfo(ctypes.Structure):
 
 
 def ask(function: Callable[..., T], *arguments: object, must_answer: bool = False) -> T | None:
-    """Return the result of a query. None: it is unknown. Raises Trouble, and Silent if each working GPU answers it."""
+    """Return the result of a query. None: it is unknown. Raises GpuError, and Silent if each working GPU answers it."""
     next(_queries)
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
         if error.value in TROUBLES:
-            raise Trouble(TROUBLES[error.value]) from None
+            raise GpuError(TROUBLES[error.value]) from None
         if must_answer and error.value == nvml.NVML_ERROR_UNKNOWN:
             raise Silent from None
         return None
 
 
-class Probe:
+class NvmlProbe:
     """An initialised NVML that listens for Xids."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class Probe:
                 self._positions[bytes(handle)] = position
                 ask(nvml.nvmlDeviceRegisterEvents, handle, nvml.nvmlEventTypeXidCriticalError, self._events)
             state = _state(handle)
-        except Trouble as trouble:
+        except GpuError as trouble:
             return {"trouble": str(trouble)}
         except Silent:  # if no GPU answers, NVML itself may be at fault
             others = any(_of_each(present, nvml.nvmlDeviceGetUUID))
@@ -160,14 +160,14 @@ def _find(entry: str, present: int) -> Any:
         return nvml.nvmlDeviceGetHandleByUUID(entry)
     except nvml.NVMLError as error:
         if why := {**TROUBLES, nvml.NVML_ERROR_NOT_FOUND: "has disappeared"}.get(error.value):
-            raise Trouble(why) from None
+            raise GpuError(why) from None
         if error.value == nvml.NVML_ERROR_UNKNOWN:
             raise Silent from None
         return None
 
 
 def _state(handle: Any) -> dict[str, Any]:
-    """Raises Trouble and Silent."""
+    """Raises GpuError and Silent."""
     uuid = ask(nvml.nvmlDeviceGetUUID, handle, must_answer=True)
     fields = ask(nvml.nvmlDeviceGetFieldValues, handle, [RECOVERY_ACTION])
     rows = ask(nvml.nvmlDeviceGetRemappedRows, handle)
@@ -215,7 +215,7 @@ def main() -> None:
         request = json.loads(line)
         send(xids=[] if probe is None else probe.take_xids())
         try:
-            probe = probe or Probe()
+            probe = probe or NvmlProbe()
             send(gpus=probe.read(request["gpus"], request["count"], send), driver=ask(nvml.nvmlSystemGetDriverVersion))
         except nvml.NVMLError as error:
             send(error=str(error), code=error.value)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from rdzv.bare.script import Command
+from rdzv.bare.script import ScriptCommand
 from rdzv.bare.warm.script_variables import sources, variables_set_by
 from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
@@ -55,7 +55,7 @@ def script_choice(options: Options) -> ScriptChoice:
         scripts = [[path] for path in paths if os.path.isfile(path)]
     names_a_gpu = False
     with suppress(OSError):  # the working directory was removed
-        for command in (Command([sys.executable, *it]) for it in scripts):
+        for command in (ScriptCommand([sys.executable, *it]) for it in scripts):
             variables |= variables_set_by(command, {})
             names_a_gpu |= any(map(_NAMES_A_GPU.search, sources(command)))
     return ScriptChoice(variables, names_a_gpu)

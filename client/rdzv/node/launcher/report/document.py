@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import rendezvousd
-from rdzv.node.launcher.report.summary import Section
+from rdzv.node.launcher.report.summary import SummarySection
 
 STATIC = Path(rendezvousd.__file__).parent / "http" / "static"
 
 
-def render(run_id: str, outcome: str, exit_code: int, sections: Sequence[Section], page: dict[str, Any] | None) -> str:
+def render(
+    run_id: str, outcome: str, exit_code: int, sections: Sequence[SummarySection], page: dict[str, Any] | None
+) -> str:
     """Return the file. The summary needs no JavaScript. `page`: None: the file has only the summary."""
     nonce = secrets.token_hex(16)
     policy = f"default-src 'none'; style-src 'unsafe-inline'; script-src 'nonce-{nonce}' data:"
@@ -45,7 +47,7 @@ def render(run_id: str, outcome: str, exit_code: int, sections: Sequence[Section
 """
 
 
-def _section(section: Section) -> str:
+def _section(section: SummarySection) -> str:
     parts = [f"<h2>{escape(section.title)}</h2>"]
     if section.text:
         parts.append(f"<p>{escape(section.text)}</p>")

@@ -27,7 +27,7 @@ WRITE_S = 10.0  # the file system may hang
 WRITERS_WITHOUT_DAEMON = 2  # the first node may have died with the daemon
 
 
-class Reporter:
+class ReportWriter:
     """Call `claim` while the session still runs, and then `write`."""
 
     def __init__(self, options: Options, environ: Mapping[str, str], argv: Sequence[str], began_at: float) -> None:
@@ -78,7 +78,7 @@ class Reporter:
         sections = [summary.causes(page, end), summary.time_lost(page)]
         if end.code:
             sections.append(summary.how_to_continue(self._options, self._argv, notes))
-        sections = msgspec.convert(clean(msgspec.to_builtins(sections)), list[summary.Section])
+        sections = msgspec.convert(clean(msgspec.to_builtins(sections)), list[summary.SummarySection])
         sections = list(map(summary.with_hint_on_secrets, sections))
         text = document.render(run_id, clean(end.text), end.code, sections, page)
         name = files.name_of(run_id, job_uid if page is not None else f"{job_uid}-short")

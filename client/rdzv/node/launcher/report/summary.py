@@ -21,20 +21,20 @@ USEFUL = ("training", "in phases")  # phases are the script's evaluations and ch
 _HINT = re.compile(r"""--rescue-from=(?:'[^']*'|"'"|[^\s;'"])+""")  # as shlex.quote writes it
 
 
-class Section(Struct, frozen=True):
+class SummarySection(Struct, frozen=True):
     title: str
     text: str = ""
     items: list[str] = []
     command: str = ""
 
 
-def causes(page: dict[str, Any] | None, end: Exit) -> Section:
+def causes(page: dict[str, Any] | None, end: Exit) -> SummarySection:
     """Return why the rounds broke, the last one first. Rounds with the same cause share a line."""
     if page is None:
         items = []
         if end.cause is not None:
             items.append(_with_exception(end.cause.text, end.cause.failure.text if end.cause.failure else ""))
-        return Section("Causes", "The daemon was lost, and with it the history of the job.", items)
+        return SummarySection("Causes", "The daemon was lost, and with it the history of the job.", items)
     # Only the events outlive a failover.
     texts = {
         number: text[more[2] if more[2:] else 0 :]  # a daemon of 0.12 does not send where the cause begins
@@ -48,8 +48,8 @@ def causes(page: dict[str, Any] | None, end: Exit) -> Section:
         rounds.setdefault(_with_exception(texts[number], output), []).append(str(number))
     items = [f"{'Rounds' if numbers[1:] else 'Round'} {listed(numbers)}: {text}" for text, numbers in rounds.items()]
     if not items:
-        return Section("Causes", "The daemon has no record of a round that broke before the end.")
-    return Section("Causes", items=first_few(items, "causes are below", CAUSES_MAX))
+        return SummarySection("Causes", "The daemon has no record of a round that broke before the end.")
+    return SummarySection("Causes", items=first_few(items, "causes are below", CAUSES_MAX))
 
 
 def _with_exception(cause: str, output: str) -> str:
@@ -58,9 +58,9 @@ def _with_exception(cause: str, output: str) -> str:
     return f"{cause}: {headline(output)}"
 
 
-def time_lost(page: dict[str, Any] | None) -> Section:
+def time_lost(page: dict[str, Any] | None) -> SummarySection:
     if page is None:
-        return Section("Time lost", "Unknown.")
+        return SummarySection("Time lost", "Unknown.")
     spent: Counter[str] = Counter()
     for activity, _, seconds in page["spent"]:
         spent[activity] += seconds
@@ -71,14 +71,14 @@ def time_lost(page: dict[str, Any] | None) -> Section:
         text += f": {', '.join(parts)}"
     if not page["job"]["stepsMeasured"]:
         text = f"At least {text}. The script reports no numbers of steps, so repeated work is not counted"
-    return Section("Time lost", f"{text}.", page["job"].get("advice", []))
+    return SummarySection("Time lost", f"{text}.", page["job"].get("advice", []))
 
 
-def how_to_continue(options: Options, argv: Sequence[str], notes: Sequence[str]) -> Section:
+def how_to_continue(options: Options, argv: Sequence[str], notes: Sequence[str]) -> SummarySection:
     """Return this node's command with the --rescue-from that its console names in `notes`."""
     title = "To continue"
     if not argv:
-        return Section(title, "Run your command again.", list(notes))
+        return SummarySection(title, "Run your command again.", list(notes))
     hints = [] if options.takes_latest else _HINT.findall("\n".join(notes))
     words = list(argv)
     if hints:
@@ -92,10 +92,10 @@ def how_to_continue(options: Options, argv: Sequence[str], notes: Sequence[str])
         text += " The script must load its own checkpoint."
     elif not hints and not options.takes_latest:
         text += " This node knows of no saved step. If the console of another one names a --rescue-from, add it."
-    return Section(title, text, list(notes), shlex.join(["rdzvrun", *words]))
+    return SummarySection(title, text, list(notes), shlex.join(["rdzvrun", *words]))
 
 
-def with_hint_on_secrets(section: Section) -> Section:
+def with_hint_on_secrets(section: SummarySection) -> SummarySection:
     """Call this after the redaction, which may have made a command wrong."""
     if HIDDEN not in section.command:
         return section

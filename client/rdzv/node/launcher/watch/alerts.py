@@ -16,7 +16,7 @@ from rdzv.node.agent.work.lost_steps import OptimizerCount
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import service_state
 from rdzv.node.launcher.watch.pages import Pages
-from rdzv.node.launcher.watch.sampler import Sampler
+from rdzv.node.launcher.watch.sampler import SignSampler
 from rdzv.node.launcher.watch.speeds import SpeedWindows
 from rdzv.page.layout import Word
 from rendezvousd.common.checkpoints import Checkpoint
@@ -30,7 +30,9 @@ NAN_WEIGHTS = "the weights have become NaN; the job trains on, and its next chec
 class TrainingAlerts:
     """Turns the samples of a node that trains into facts. The launcher's WorkerWatcher calls it."""
 
-    def __init__(self, options: Options, pages: Pages, sampler: Sampler, apply: Callable[[facts.Fact], None]) -> None:
+    def __init__(
+        self, options: Options, pages: Pages, sampler: SignSampler, apply: Callable[[facts.Fact], None]
+    ) -> None:
         self._options = options
         self._pages = pages
         self._sampler = sampler

@@ -15,7 +15,7 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node import messages
 from rdzv.node.agent import facts
-from rdzv.node.agent.diagnosis.limits import Idle
+from rdzv.node.agent.diagnosis.limits import IdleTime
 from rdzv.node.agent.model import DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence
 from rdzv.node.launcher.watch import timeouts
@@ -141,7 +141,7 @@ class EvidenceCollector:
 
     async def _about(self, first_rank: int, local_rank: int, pid: int, *, is_over: bool = False) -> WorkerEvidence:
         """`is_over`: its round has broken, and the restart waits for this."""
-        idle = self._watcher.idle.get(local_rank, Idle(idle_s=0.0, limit_s=0.0))
+        idle = self._watcher.idle.get(local_rank, IdleTime(idle_s=0.0, limit_s=0.0))
         known = WorkerEvidence(
             rank=first_rank + local_rank,
             local_rank=local_rank,

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from rdzv.bare.proc_tree import catches, descendants, process_state, read_fields, status
 from rdzv.compat.swallowed import log_swallowed, suppress
-from rdzv.node.launcher.watch.recorder import QUICK_S, Recorder
+from rdzv.node.launcher.watch.recorder import QUICK_S, FlightRecorders
 from rdzv.page.evidence import STACK_SIGNAL
 from rdzv.page.layout import SOCKET, STACK
 from rendezvousd.common import waits
@@ -64,7 +64,7 @@ def collect(
     page: str,
     *,
     may_signal: bool,
-    recorder: Recorder | None = None,
+    recorder: FlightRecorders | None = None,
     recorder_s: float = QUICK_S,
     save: Callable[[str], None] = lambda text: None,
     has_services: bool = False,

@@ -49,10 +49,10 @@ async def watch_leaks(
             apply(facts.Alerted(MEMORY_GROWTH, text))
 
 
-def sizes_of(workers: Mapping[int, int]) -> dict[leaks.Process, int]:
+def sizes_of(workers: Mapping[int, int]) -> dict[leaks.RankProcess, int]:
     """Return the bytes of these workers, which are pids by rank, and of their descendants. Blocks."""
     return {
-        leaks.Process(rank, pid, is_worker=pid == worker): _size_of(pid)
+        leaks.RankProcess(rank, pid, is_worker=pid == worker): _size_of(pid)
         for rank, worker in workers.items()
         for pid in (worker, *proc_tree.descendants(worker))
     }

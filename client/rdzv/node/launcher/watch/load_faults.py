@@ -17,7 +17,7 @@ from rendezvousd.common.text import headline
 _MISFITS = ("in loading state_dict for", "loaded state dict")  # of a module, and of an optimizer
 
 
-class Fault(NamedTuple):
+class FailedLoad(NamedTuple):
     kind: LoadFault
     text: str  # it names no rank, so that it is equal in each round
 
@@ -27,24 +27,26 @@ def may_be(error: str, loads: Sequence[News]) -> bool:
     return bool(loads or _named_in(error))
 
 
-def find(error: str, loads: Sequence[News], world_size: int) -> Fault | None:
+def find(error: str, loads: Sequence[News], world_size: int) -> FailedLoad | None:
     """Return the fault of the file over which a worker has failed. None: it had another reason. Blocks, and raises
     OSError. `error`: its last output. `loads`: its last news of loads."""
     failed = next((load for load in reversed(loads) if load.error and _is_cause(load, error)), None)
     if failed is None and loads and any(words in headline(error) for words in _MISFITS):
         checkpoint = _checkpoint_of(loads[-1].path)
-        return Fault(LoadFault.REFUSED, f"the resume fails: {checkpoint} does not fit the script's model or optimizer")
+        return FailedLoad(
+            LoadFault.REFUSED, f"the resume fails: {checkpoint} does not fit the script's model or optimizer"
+        )
     path = _named_in(error) if failed is None else failed.path
     if not path or not (checkpoint := _checkpoint_of(path)).exists():
         return None  # the error names a missing file itself
     if (failed is not None or checkpoint.is_dir()) and (why := written.fault_of(checkpoint)):
-        return Fault(
+        return FailedLoad(
             LoadFault.TORN, f"the resume fails: {checkpoint} is incomplete ({why}){_last_whole(checkpoint, world_size)}"
         )
     if failed is None:
         return None
     kind = LoadFault.MAY_PASS if failed.may_pass else LoadFault.REFUSED
-    return Fault(kind, f"the resume fails: the load of {path} raises {failed.error}")
+    return FailedLoad(kind, f"the resume fails: the load of {path} raises {failed.error}")
 
 
 def of_full_disk(news: News, node_name: str) -> str:

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from rdzv.compat import native
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent.diagnosis.limits import Reading
+from rdzv.node.agent.diagnosis.limits import WorkerReading
 from rdzv.node.agent.work.lost_steps import OptimizerCount
-from rdzv.node.launcher.watch.recorder import Recorder
+from rdzv.node.launcher.watch.recorder import FlightRecorders
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
     BYTES,
@@ -91,7 +91,7 @@ class WorkerPage:
         self.words = words = memoryview(self._map).cast("q")
         self._counted = counted = words[COUNTED:] if counts else memoryview(bytearray(BYTES)).cast("q")
         # A cycle through `self` would keep the descriptor of the mapping until the next full collection.
-        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT] + counted[Word.CHANGED_AT])
+        self.recorder = FlightRecorders(path + SOCKET, lambda: words[Word.CHANGED_AT] + counted[Word.CHANGED_AT])
         self.words[Word.STEP] = NO_STEP
         self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
         self.words[Word.VERSION] = VERSION
@@ -286,12 +286,12 @@ class WorkerPage:
 
     def reading(
         self, *, sleeps: bool = False, is_halted: bool = False, in_loop: bool = False, is_left: bool = False
-    ) -> Reading:
+    ) -> WorkerReading:
         """Return what the page shows. The arguments are the fields that it does not show."""
         words = self.words
         number, stage = words[Word.PHASE], words[Word.STAGE]
         limit_ms = words[Word.PHASE_LIMIT] if number & 1 else 0
-        return Reading(
+        return WorkerReading(
             changed=words[Word.CHANGED_AT],
             phase=self.phase,
             phase_limit_s=max(0, limit_ms) / 1000,
@@ -314,7 +314,7 @@ class WorkerPage:
             fetches=words[Word.FETCHES],
         )
 
-    def watched(self, *, with_count: bool, sleeps: bool = False, is_left: bool = False) -> Reading:
+    def watched(self, *, with_count: bool, sleeps: bool = False, is_left: bool = False) -> WorkerReading:
         """Return the reading for the limits of hangs. `with_count`: steps that are counted by default are progress."""
         reading = replace(self.reading(sleeps=sleeps, is_left=is_left), has_finished=self.has_finished)
         if not with_count or not self.is_counted:

@@ -26,7 +26,7 @@ P2P = "send or receive"
 ON_GPU = " nccl"  # after the name of a process group
 
 
-class Entry(TypedDict, total=False):
+class RecordedCall(TypedDict, total=False):
     """The fields that are read. All others would add to the time for which a dump blocks the launcher."""
 
     process_group: Any
@@ -39,7 +39,7 @@ class Entry(TypedDict, total=False):
 
 
 class Trace(TypedDict, total=False):
-    entries: list[Entry]
+    entries: list[RecordedCall]
 
 
 class Dump:
@@ -65,7 +65,7 @@ class Dump:
         self._done.set()
 
 
-class Recorder:
+class FlightRecorders:
     """The Flight Recorders of one worker. Any thread may use it."""
 
     def __init__(self, path: str, progress: Callable[[], int]) -> None:
@@ -129,7 +129,7 @@ def last_collectives(*traces: Trace) -> tuple[Collective, ...]:
     return tuple(sorted(last.values(), key=lambda it: not it.pending)[:GROUPS_MAX])
 
 
-def _name(entry: Entry) -> str:
+def _name(entry: RecordedCall) -> str:
     """Return a name like "all_reduce 3x4"."""
     sizes = ", ".join("x".join(map(str, size)) for size in entry.get("input_sizes", ())[:2])
     return f"{str(entry['profiling_name']).partition(':')[2] or entry['profiling_name']} {sizes}".strip()

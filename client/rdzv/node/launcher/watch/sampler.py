@@ -36,7 +36,7 @@ STACK_S = 3.0  # for py-spy
 _PROMPT = re.compile(r"(\(Pdb\S*\)|ipdb>) $")
 
 
-class Seen(Struct, frozen=True, kw_only=True):
+class OutsideLook(Struct, frozen=True, kw_only=True):
     """The result of one look at a worker from outside."""
 
     signs: Sign = Sign.NONE
@@ -57,7 +57,7 @@ class OutsideProbe:
         self._last: Look | None = None
         self._printed: Hashable = None
 
-    def look(self, among: proc_tree.Families) -> Seen:
+    def look(self, among: proc_tree.Families) -> OutsideLook:
         """Return what the worker has done since the last call. It blocks, and does not disturb the worker."""
         stack: tuple[str, ...] = ()
         with suppress(NoStack):
@@ -77,16 +77,16 @@ class OutsideProbe:
             signs |= Sign.OUTPUT
         self._last = look
         self._printed = printed
-        return Seen(signs=signs, join_call=waits.join_call(stack), has_recorder=bool(calls))
+        return OutsideLook(signs=signs, join_call=waits.join_call(stack), has_recorder=bool(calls))
 
 
-def look_at(probes: Collection[OutsideProbe]) -> list[Seen]:
+def look_at(probes: Collection[OutsideProbe]) -> list[OutsideLook]:
     """Blocks."""
     among = proc_tree.families()
     return [probe.look(among) for probe in probes]
 
 
-class Sampler:
+class SignSampler:
     """Reads the pages and the output, and runs the looks. All calls belong to the event loop of the launcher."""
 
     def __init__(self, pages: Pages, output: OutputMemory, pids: Callable[[], Mapping[int, int]]) -> None:
@@ -96,7 +96,7 @@ class Sampler:
         self._inside: dict[PauseWatch, PauseProbe] = {}
         self._inside_looks: dict[PauseWatch, asyncio.Task[Look]] = {}
         self._outside: dict[int, OutsideProbe] = {}  # by local rank, in the present pause
-        self._outside_look: asyncio.Task[list[Seen]] | None = None
+        self._outside_look: asyncio.Task[list[OutsideLook]] | None = None
         self._has_peers = False
         self._found = Sign.NONE  # by looks since the last sample
         self._join_call = ""
@@ -113,7 +113,7 @@ class Sampler:
         self._join_looks = self._steps = 0
 
     def sample(self, ended: Collection[int], *, is_left: bool, is_stalled: bool) -> Sample:
-        """Return what has happened since the last call. `ended`: local ranks. `is_left`: as in Reading."""
+        """Return what has happened since the last call. `ended`: local ranks. `is_left`: as in WorkerReading."""
         pages = self._pages.of_workers
         steps = sum(page.all_steps for page in pages.values())
         reports = tuple(page.signs for page in pages.values())

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from rdzv.node import messages
 from rdzv.node.agent import facts
-from rdzv.node.agent.diagnosis.limits import TICK_S, Limits, ProgressWatch
+from rdzv.node.agent.diagnosis.limits import TICK_S, HangLimits, ProgressWatch
 from rdzv.node.agent.model import LoopPhase
 from rdzv.node.agent.state import Agent
 from rdzv.node.launcher.watch.pages import Pages
 
 
 async def watch_set_up(
-    uid: str, limits: Limits, pages: Pages, agent: Callable[[], Agent], apply: Callable[[facts.Fact], None]
+    uid: str, limits: HangLimits, pages: Pages, agent: Callable[[], Agent], apply: Callable[[facts.Fact], None]
 ) -> None:
     """Return when the workers of this set-up have reached their loop or ended, or one has exceeded its limit. No other
     node can be the cause, so the daemon need not ask for evidence."""

@@ -13,9 +13,9 @@ from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.agent.diagnosis import hangs, vitals
 from rdzv.node.agent.diagnosis.alert_watch import POLL_S
-from rdzv.node.agent.diagnosis.limits import TICK_S, BusyWatch, Idle, Reading, all_save
+from rdzv.node.agent.diagnosis.limits import TICK_S, BusyWatch, IdleTime, WorkerReading, all_save
 from rdzv.node.agent.diagnosis.pauses import HangWatch
-from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
+from rdzv.node.agent.model import LoopPhase, WatchReason, WorkerGroup
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.work import busy, going_back
 from rdzv.node.cli.options import Options
@@ -23,7 +23,7 @@ from rdzv.node.launcher.watch import core_dumps
 from rdzv.node.launcher.watch.alerts import ServiceAlerts, TrainingAlerts
 from rdzv.node.launcher.watch.evidence import outer_pids
 from rdzv.node.launcher.watch.pages import SETTLE_S, Pages
-from rdzv.node.launcher.watch.sampler import Sampler
+from rdzv.node.launcher.watch.sampler import SignSampler
 from rdzv.node.output.kept_lines import OutputMemory
 from rdzv.node.processes.facts import WorkerExited
 from rdzv.node.processes.supervisor import Supervisor
@@ -72,18 +72,18 @@ class WorkerWatcher:
         self._now = asyncio.get_running_loop().time
         self._changed = asyncio.Event()
         self._progress = HangWatch(options.hang_limits)
-        self._sampler = Sampler(pages, output, self.pids)
+        self._sampler = SignSampler(pages, output, self.pids)
         self._alerts = (
             ServiceAlerts(self.pids, last_lines, apply)
             if options.service
             else TrainingAlerts(options, pages, self._sampler, apply)
         )
-        self.idle: dict[int, Idle] = {}  # by local rank, at the last poll
+        self.idle: dict[int, IdleTime] = {}  # by local rank, at the last poll
         self._round_uid = ""  # of that poll
         self._started_at = 0.0  # of the workers of that round
         self._suspected = False
         self._warned: set[str] = set()
-        self._task: tuple[str, Watch | None] = "", None  # the round, and why the agent asks for its busy workers
+        self._task: tuple[str, WatchReason | None] = "", None  # the round, and why the agent asks for its busy workers
         self._asked_at = 0.0
         self._busy = BusyWatch(progress=self._progress, must_leave=False, patience_s=0.0)
         self._ended = ""  # the last round whose workers are gone
@@ -96,7 +96,7 @@ class WorkerWatcher:
         if task != self._task:
             self._task, self._asked_at = task, self._now()
             self._busy = BusyWatch(
-                progress=self._progress, must_leave=task[1] is Watch.LEAVE, patience_s=agent.config.join_timeout_s
+                progress=self._progress, must_leave=task[1] is WatchReason.LEAVE, patience_s=agent.config.join_timeout_s
             )
             self._changed.set()
 
@@ -217,7 +217,7 @@ class WorkerWatcher:
         if silent_s >= due_s:
             self.warn_once("nothing", messages.nothing_to_watch(due_s, reads_output=reads_output))
 
-    def _poll_pauses(self, group: WorkerGroup, readings: dict[int, Reading]) -> None:
+    def _poll_pauses(self, group: WorkerGroup, readings: dict[int, WorkerReading]) -> None:
         """Update `idle` under the default limit, and report what the job must know of the pauses."""
         agent, progress = self._agent(), self._progress
         if not agent.is_current:
@@ -315,11 +315,11 @@ class WorkerWatcher:
         )
         return False
 
-    def _poll_busy(self, group: WorkerGroup, watch: Watch) -> None:
+    def _poll_busy(self, group: WorkerGroup, watch: WatchReason) -> None:
         """Report which workers would lose work if they had to leave their round now."""
         waited_s, loops = self._now() - self._asked_at, self._agent().inprocess.loops
         pages = self._pages.of_workers if self._pages.round_uid == group.round_uid else {}
-        if watch is Watch.END_PHASES:
+        if watch is WatchReason.END_PHASES:
             for page in pages.values():
                 page.words[Word.PHASE_GATE] = time.monotonic_ns() + GATE_NS
             if waited_s < SETTLE_S:  # a worker that has not seen the gate must be seen in its phase
@@ -330,10 +330,10 @@ class WorkerWatcher:
                 in_loop=loops.get(rank) is LoopPhase.IN, is_halted=process_state(pids.get(rank, 0)) == "T"
             )
             for rank, page in pages.items()
-            if rank not in group.ended and (watch is not Watch.LEAVE or loops.get(rank) is LoopPhase.IN)
+            if rank not in group.ended and (watch is not WatchReason.LEAVE or loops.get(rank) is LoopPhase.IN)
         }
         first_rank = group.assignment.first_rank
         busy = tuple(f"rank {first_rank + rank} {why}" for rank, why in self._busy.update(readings, waited_s).items())
-        saves = watch is Watch.ANSWER and all_save(readings, has_snapshots=self._agent().trials.has_shards)
+        saves = watch is WatchReason.ANSWER and all_save(readings, has_snapshots=self._agent().trials.has_shards)
         if (watch, busy, saves) != (group.watched, group.busy, group.saves):
             self._apply(facts.WorkersSeen(round_uid=group.round_uid, watch=watch, busy=busy, saves=saves))

@@ -8,7 +8,7 @@ from typing import Any
 from rdzv.state import exchange
 
 
-class Pauses:
+class Breaks:
     """All ranks must predict the same steps. So batches count only if the epochs are known to end together."""
 
     def __init__(self, trainer: Any) -> None:

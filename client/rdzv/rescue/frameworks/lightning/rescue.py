@@ -29,7 +29,7 @@ from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.rescue.frameworks.deepspeed import rescue as deepspeed
 from rdzv.rescue.frameworks.lightning import datamodule, live_modules
 from rdzv.rescue.frameworks.lightning.fetcher import PeekingFetcher, is_state_ahead
-from rdzv.rescue.frameworks.lightning.pauses import Pauses
+from rdzv.rescue.frameworks.lightning.pauses import Breaks
 from rdzv.rescue.frameworks.lightning.position import BeforeStep, LightningPosition
 from rdzv.rescue.frameworks.lightning.reloads import Reloads
 from rdzv.rescue.frameworks.lightning.stream import CountedStream
@@ -538,7 +538,7 @@ class LightningAdapter:
     def _begin(self) -> None:
         module = self._trainer.lightning_module
         self._has_begun = True
-        self._pauses = Pauses(self._trainer)
+        self._pauses = Breaks(self._trainer)
         self._has_engine = deepspeed.is_engine(self._trainer.model)
         saver = self._trainer.checkpoint_callback
         if getattr(saver, "monitor", None) and "Async" not in type(self._trainer.strategy.checkpoint_io).__name__:

@@ -93,9 +93,9 @@ class RehearsalNode(Launcher):
         self._before: dict[int, Take] = {}  # by rank: the last rescue, and the steps after it
         self._plan, self._kills = Plan(after=options.rehearse_after), 0
         self._killed_at, self._has_restarted = 0.0, False
-        self._passed: verdict.Verdict | None = None  # so far
+        self._passed: verdict.Conclusion | None = None  # so far
         self._events: set[str] = set()  # that this node's workers have seen
-        self._verdict: verdict.Verdict | None = None
+        self._verdict: verdict.Conclusion | None = None
         self._costs: list[str] = []
         self._spent: list[list[Spent]] = []  # by round and rank
         self._discarded: set[str] = set()
@@ -129,14 +129,14 @@ class RehearsalNode(Launcher):
         if not self._has_restarted or line.text != self._agent.printed.went_back:  # it goes back on purpose
             super()._log(line)
 
-    def _without_comparison(self, end: orders.Exit) -> verdict.Verdict:
+    def _without_comparison(self, end: orders.Exit) -> verdict.Conclusion:
         if end.has_failed and end.cause is not None:
             return self._broken(end.cause)
         if end.code or self._seat is None:
             return verdict.unfinished(end.text if end.code else "this node was a spare")
         return self._passed or verdict.ended_early(self._options.rehearse_after, has_restarted=self._has_restarted)
 
-    def _broken(self, cause: Cause | None) -> verdict.Verdict:
+    def _broken(self, cause: Cause | None) -> verdict.Conclusion:
         """A rank stops when its record is complete, so one that has skipped an update seems to hang."""
         if alert := next((it for it in self._agent.diagnosis.alerts_printed if it.kind == STEPS_ASIDE), None):
             return verdict.steps_aside(alert.text)
@@ -162,7 +162,7 @@ class RehearsalNode(Launcher):
         self._tasks.create_task(self._conduct(seat))
         await super()._spawn(order)
 
-    def _give_up(self, found: verdict.Verdict) -> None:
+    def _give_up(self, found: verdict.Conclusion) -> None:
         self._verdict = self._verdict or found
         self._parts.drain("the rehearsal is over")
 
@@ -237,7 +237,7 @@ class RehearsalNode(Launcher):
             self._inform(f"rehearsal: the steps are the same; killing rank {seat.world_size - 1} inside a step")
         return Plan(task="idle", victim=seat.world_size - 1)
 
-    async def _compare(self, seat: Assignment, takes: dict[int, Take]) -> verdict.Verdict:
+    async def _compare(self, seat: Assignment, takes: dict[int, Take]) -> verdict.Conclusion:
         pairs = {rank: (self._before[rank], it) for rank, it in takes.items()}
         then, now = pairs[seat.first_rank]
         covered = verdict.of_cover(then, has_bucket=bool(self._options.rehearsed_bucket))
@@ -262,10 +262,8 @@ class RehearsalNode(Launcher):
         keys = [f"rdzv/rehearsal/{seat.round}/{name}/{it}" for it in range(seat.group_size)]
 
         def exchange() -> list[T]:
-            call, value = (
-                caller(self._options.arbiter or self._parts.hosted.endpoints, run_id).call,
-                msgspec.json.encode(mine),
-            )
+            call = caller(self._options.arbiter or self._parts.hosted.endpoints, run_id).call
+            value = msgspec.json.encode(mine)
             call("Set", pb.SetRequest(scope=scope, key=keys[seat.group_rank], value=value), pb.SetReply, OTHERS_S)
             replies = [call("Get", pb.GetRequest(scope=scope, key=key), pb.GetReply, OTHERS_S) for key in keys]
             return [msgspec.convert(it, kind) for reply in replies for it in json.loads(reply.value)]

@@ -41,29 +41,29 @@ SLOTS_WITH_BUCKET = 3
 
 
 @dataclass(frozen=True)
-class Verdict:
+class Conclusion:
     is_same: bool
     lines: tuple[str, ...]
     is_open: bool = False  # nothing was compared
 
 
-def _failed(headline: str, *more: str) -> Verdict:
-    return Verdict(False, (f"rehearsal failed: {headline}", *more))
+def _failed(headline: str, *more: str) -> Conclusion:
+    return Conclusion(False, (f"rehearsal failed: {headline}", *more))
 
 
-def with_bucket(found: Verdict, bucket: str, problem: str) -> Verdict:
+def with_bucket(found: Conclusion, bucket: str, problem: str) -> Conclusion:
     """Add the result of the bucket's trial. A problem fails a rehearsal that has passed."""
     if problem and found.is_same:
         return _failed(problem, "the training itself is the same after a rescue", *found.lines[1:])
     line = problem or f"this node can list, write, read and delete in {bucket}"
-    return Verdict(found.is_same, (*found.lines, line), found.is_open)
+    return Conclusion(found.is_same, (*found.lines, line), found.is_open)
 
 
-def unfinished(why: str) -> Verdict:
-    return Verdict(False, (f"rehearsal has no verdict: {why}",), is_open=True)
+def unfinished(why: str) -> Conclusion:
+    return Conclusion(False, (f"rehearsal has no verdict: {why}",), is_open=True)
 
 
-def ended_early(after: int, *, has_restarted: bool) -> Verdict:
+def ended_early(after: int, *, has_restarted: bool) -> Conclusion:
     if has_restarted:
         return _failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
     return _failed(
@@ -74,29 +74,29 @@ def ended_early(after: int, *, has_restarted: bool) -> Verdict:
     )
 
 
-def broken(cause: str, *, has_restarted: bool) -> Verdict:
+def broken(cause: str, *, has_restarted: bool) -> Conclusion:
     return _failed(f"the job broke {'after' if has_restarted else 'before'} the planned restart: {cause}")
 
 
-def apart(ranks: Sequence[int]) -> Verdict:
+def apart(ranks: Sequence[int]) -> Conclusion:
     return _failed(
         f"{listed([f'rank {it}' for it in ranks], SHOWN)} made fewer updates than the others, which waited in vain",
         "cure: let all ranks skip the same updates, or --rescue cannot save this training",
     )
 
 
-def without_rescue(problem: str) -> Verdict:
+def without_rescue(problem: str) -> Conclusion:
     if problem == "not saved":
         return _failed("--rescue could not save this training", _SEE_ABOVE)
     return _failed("--rescue does not follow this training", f"{_SEE_ABOVE}; {_LOOP}")
 
 
-def steps_aside(alert: str) -> Verdict:
+def steps_aside(alert: str) -> Conclusion:
     cause = alert.removeprefix(STEPPING_ASIDE).partition(". The snapshot of step ")[0]
     return _failed("after a failure, --rescue would step aside", cause)
 
 
-def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]) -> Verdict:
+def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]) -> Conclusion:
     steps = f"the {COMPARED} steps after the rescue" + (f" of step {then.step}" if then.step is not None else "")
     lines = [f"rehearsal passed: the training is the same on {ranks} rank{'s' * (ranks > 1)}, in {steps}"]
     if rounding is None:
@@ -111,10 +111,10 @@ def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]
         lines.append(f"not restored, without effect on these steps: {listed(harmless, 2 * SHOWN)}")
     if then.handles:
         lines.append(f"left to each process, and not compared: {listed(then.handles, 2 * SHOWN)}")
-    return Verdict(True, tuple(lines))
+    return Conclusion(True, tuple(lines))
 
 
-def after_kill(passed: Verdict, then: Take, now: Take, ranks: int) -> Verdict:
+def after_kill(passed: Conclusion, then: Take, now: Take, ranks: int) -> Conclusion:
     """`then` has the rescue, three steps after which a worker was killed. `now` has the next round's first step."""
     is_early = then.step is not None and now.step is not None and now.step <= then.step
     if not is_early and (then.style == "point" or RESUME in now.events):
@@ -123,7 +123,7 @@ def after_kill(passed: Verdict, then: Take, now: Take, ranks: int) -> Verdict:
     return _failed("after a kill inside a step, the job goes back to its last checkpoint", cure)
 
 
-def also_same(passed: Verdict, then: Take) -> Verdict:
+def also_same(passed: Conclusion, then: Take) -> Conclusion:
     if GAP in then.passed and _AFTER_GAP not in passed.lines:
         passed = _with_line(passed, _AFTER_GAP)
     events = " and ".join(sorted(then.passed - {GAP}))
@@ -132,11 +132,11 @@ def also_same(passed: Verdict, then: Take) -> Verdict:
     return _with_line(passed, f"also the same after the rescue of step {then.step}, past the first {events}")
 
 
-def _with_line(it: Verdict, line: str) -> Verdict:
-    return Verdict(True, (*it.lines, line))
+def _with_line(it: Conclusion, line: str) -> Conclusion:
+    return Conclusion(True, (*it.lines, line))
 
 
-def differs(it: Difference, then: Take, first_step: int | None) -> Verdict:
+def differs(it: Difference, then: Take, first_step: int | None) -> Conclusion:
     """`first_step`: the first one that has ended after the restart."""
     if then.step is not None and first_step is not None and it.order[:2] == (0, 0):
         if first_step < then.step:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 NAME_MAX = 56  # characters of an output folder's name in ours
 
 
-class Away:
+class Absent:
     """The folders of the job's rescues that do not answer on this node. No call may go there, because it may hang."""
 
     def __init__(self) -> None:
@@ -55,16 +55,16 @@ class Away:
         return ask(f"read {stem.parent}", read) if doubt is None else Answer(doubt=doubt)
 
 
-def probe() -> Away:
+def probe() -> Absent:
     """Try `--rescue-dir`, and the folders of the job's trainings."""
     present = job.present()
-    away = Away()
+    away = Absent()
     for folder in dict.fromkeys(filter(None, [present.directory, *(str(stem.parent) for stem in present.trainings)])):
         away.probe(Path(folder))
     return away
 
 
-def copied_along(output: Path, away: Away) -> Answer[str]:
+def copied_along(output: Path, away: Absent) -> Answer[str]:
     """Return the old name that an output folder has in `--rescue-dir`, if both were copied or moved.
 
     Only rank 0 calls this, inside `meanwhile.voting`. A sweep may have left many places with one name.
@@ -106,7 +106,7 @@ def _unique_name(output: Path) -> str:
     return f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
 
 
-def places_of(output: Path, away: Away | None = None, *, old_name: str = "") -> list[Path | None]:
+def places_of(output: Path, away: Absent | None = None, *, old_name: str = "") -> list[Path | None]:
     """Return the places for this output folder, the best one first. None: this one cannot be used here.
 
     Existing ones are closed to other users. `old_name`: see `copied_along`.

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.node.agent.diagnosis.limits import SAVE_S, TICK_S, Limits, Reading
+from rdzv.node.agent.diagnosis.limits import SAVE_S, TICK_S, HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.pauses import HangWatch, Look
 
 pytestmark = pytest.mark.smoke
 
 LIMIT_S = 60
 HOUR_S = 3600
-COUNTED = Reading(changed=1, is_counted=True)
+COUNTED = WorkerReading(changed=1, is_counted=True)
 
 
 def hangs_after(look, reading=COUNTED, *, limits=None, is_seen=lambda seconds: True):
     """Return the seconds after which the worker is overdue, or None."""
-    watch = HangWatch(limits or Limits(steps_s=LIMIT_S))
+    watch = HangWatch(limits or HangLimits(steps_s=LIMIT_S))
     for tick in range(int(2 * HOUR_S / TICK_S)):
         seconds = tick * TICK_S
         for pause in watch.watches.values():
@@ -56,16 +56,16 @@ def test_a_worker_that_was_not_looked_at_does_not_hang():
 
 def test_work_extends_no_other_limit():
     work = WORK["evaluation"]
-    assert hangs_after(work, Reading(changed=1)) == LIMIT_S, "the script reports its steps"
-    assert hangs_after(work, Reading(changed=1, is_counted=True, phase="save", phase_limit_s=30)) == 30
-    left = Reading(changed=1, is_counted=True, is_left=True)
-    assert hangs_after(work, left, limits=Limits(steps_s=LIMIT_S, exit_s=20)) == 20
+    assert hangs_after(work, WorkerReading(changed=1)) == LIMIT_S, "the script reports its steps"
+    assert hangs_after(work, WorkerReading(changed=1, is_counted=True, phase="save", phase_limit_s=30)) == 30
+    left = WorkerReading(changed=1, is_counted=True, is_left=True)
+    assert hangs_after(work, left, limits=HangLimits(steps_s=LIMIT_S, exit_s=20)) == 20
 
 
 @pytest.mark.parametrize("is_counted", [False, True])
 def test_a_script_that_has_finished_does_not_hang(is_counted):
-    assert hangs_after(lambda _: Look(), Reading(changed=1, is_counted=is_counted, has_finished=True)) is None
+    assert hangs_after(lambda _: Look(), WorkerReading(changed=1, is_counted=is_counted, has_finished=True)) is None
 
 
 def test_without_a_limit_a_count_ends_nothing():
-    assert hangs_after(lambda _: Look(), limits=Limits(start_s=5)) is None
+    assert hangs_after(lambda _: Look(), limits=HangLimits(start_s=5)) is None

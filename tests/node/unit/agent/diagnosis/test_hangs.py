@@ -9,7 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import LEARNT_MIN_S, TICK_MAX_S, TICK_S, Idle, Limits, ProgressWatch, Reading
+from rdzv.node.agent.diagnosis.limits import (
+    LEARNT_MIN_S,
+    TICK_MAX_S,
+    TICK_S,
+    HangLimits,
+    IdleTime,
+    ProgressWatch,
+    WorkerReading,
+)
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected, LoopChanged, WorkerEnded
 from rdzv.node.agent.failures.no_progress import Steps
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, LoopPhase
@@ -101,14 +109,14 @@ class Clock:
     """Looks at one worker at each tick."""
 
     def __init__(self, **limits: object) -> None:
-        self.watch = ProgressWatch(Limits(**limits))  # type: ignore[arg-type]
+        self.watch = ProgressWatch(HangLimits(**limits))  # type: ignore[arg-type]
         self.now = 50.0
         self.changed = 1
 
-    def look(self, **reading: object) -> Idle:
-        return self.watch.update({0: Reading(**{"changed": self.changed, **reading})}, self.now)[0]  # type: ignore[arg-type]
+    def look(self, **reading: object) -> IdleTime:
+        return self.watch.update({0: WorkerReading(**{"changed": self.changed, **reading})}, self.now)[0]  # type: ignore[arg-type]
 
-    def passes(self, seconds: float, **reading: object) -> Idle:
+    def passes(self, seconds: float, **reading: object) -> IdleTime:
         """Let time pass without progress, and return the last look."""
         idle = self.look(**reading)
         for _ in range(round(seconds / TICK_S)):

@@ -4,14 +4,14 @@ import os
 
 import pytest
 
-from rdzv.node.agent.diagnosis.leaks import SAMPLE_S, SAMPLES_KEPT, Process, Trend, alert, trend_of
+from rdzv.node.agent.diagnosis.leaks import SAMPLE_S, SAMPLES_KEPT, RankProcess, Trend, alert, trend_of
 from rdzv.node.launcher.watch.leaks import sizes_of
 
 pytestmark = pytest.mark.smoke
 
 GB = 10**9
-WORKER = Process(3, 70, is_worker=True)
-LOADER = Process(3, 71, is_worker=False)
+WORKER = RankProcess(3, 70, is_worker=True)
+LOADER = RankProcess(3, 71, is_worker=False)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_the_alert_names_the_process_that_grows_most_unless_another_job_takes_th
 
 
 def test_the_size_of_a_process_follows_its_allocations():
-    own = Process(0, os.getpid(), is_worker=True)
+    own = RankProcess(0, os.getpid(), is_worker=True)
     before = sizes_of({0: own.pid})[own]
     leak = b"x" * (64 << 20)
     assert sizes_of({0: own.pid})[own] - before > len(leak) / 2

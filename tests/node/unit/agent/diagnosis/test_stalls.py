@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.diagnosis.alert_watch import FAILS_WITHIN_S, POLL_S, AlertWatch, Sample
-from rdzv.node.agent.diagnosis.limits import Limits, Reading
+from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.pauses import Look
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.agent.work import lost_steps
@@ -24,7 +24,7 @@ class Node:
 
     def begin_round(self):
         self.watch.begin_round(expects_steps=False, has_peers=True)
-        self.sample = Sample(readings=[Reading(changed=0)])
+        self.sample = Sample(readings=[WorkerReading(changed=0)])
         self.poll()
 
     def poll(self, passed_s=POLL_S, signs=Sign.NONE):
@@ -33,7 +33,7 @@ class Node:
         return self.watch.stall
 
     def step(self, **reading):
-        self.sample = Sample(readings=[Reading(changed=1, has_stepped=True, **reading)], has_steps=True)
+        self.sample = Sample(readings=[WorkerReading(changed=1, has_stepped=True, **reading)], has_steps=True)
         return self.poll(signs=Sign.STEP)
 
     def prints(self):
@@ -140,7 +140,7 @@ def test_workers_must_be_seen_twice_in_init_process_group():
 @pytest.mark.parametrize("reading", [None, {}, {"phase": "save"}, {"has_finished": True}])
 @pytest.mark.parametrize("option", ["", "hang", "exit"])
 def test_no_alert_advises_an_option_that_is_set(reading, option):
-    limits = {"": Limits(), "hang": Limits(steps_s=900), "exit": Limits(exit_s=900)}[option]
+    limits = {"": HangLimits(), "hang": HangLimits(steps_s=900), "exit": HangLimits(exit_s=900)}[option]
     node = Node(limits=limits)
     if reading is not None:
         node.step(**reading)

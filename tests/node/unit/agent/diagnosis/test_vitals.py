@@ -9,7 +9,7 @@ import pytest
 
 from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.agent.diagnosis.alert_watch import AlertWatch, Sample
-from rdzv.node.agent.diagnosis.limits import Limits, ProgressWatch, Reading
+from rdzv.node.agent.diagnosis.limits import HangLimits, ProgressWatch, WorkerReading
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.agent.facts import Alerted, Measured, WorkerEnded
 from rdzv.node.agent.model import Ended, JobWork, Work
@@ -87,7 +87,9 @@ def silences(reading, sees_steps=True, after_s=180):
     watch.begin_round(expects_steps=sees_steps, has_peers=False)
     for now in range(800):
         fields = {"changed": 0} | reading(now)
-        watch.update(Sample(readings=[Reading(**fields)], signs=Sign.STEP if "updates" in fields else Sign.NONE), now)
+        watch.update(
+            Sample(readings=[WorkerReading(**fields)], signs=Sign.STEP if "updates" in fields else Sign.NONE), now
+        )
         found[watch.quiet] = None
     return [(it.kind, it.seconds, bool(it.note)) for it in found if it is not None]
 
@@ -111,8 +113,8 @@ def test_healthy_workers_are_not_silent():
 
 @pytest.mark.parametrize(("exit_s", "first"), [(None, None), (50.0, 350)])
 def test_a_worker_that_is_left_is_ended_only_under_the_users_limit(exit_s, first):
-    watch = ProgressWatch(Limits(learns=True, for_rescue=True, exit_s=exit_s))
-    idle = (watch.update({0: Reading(changed=1, done=True, is_left=now >= 300)}, now)[0] for now in range(2000))
+    watch = ProgressWatch(HangLimits(learns=True, for_rescue=True, exit_s=exit_s))
+    idle = (watch.update({0: WorkerReading(changed=1, done=True, is_left=now >= 300)}, now)[0] for now in range(2000))
     assert next((now for now, it in enumerate(idle) if it.is_overdue), None) == first
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from rdzv.node.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped, WorkerEnded, WorkersGone
 from rdzv.node.agent.failures import gate
-from rdzv.node.agent.hardware_readings import GpuReading, Reading
+from rdzv.node.agent.hardware_readings import GpuReading, HardwareReading
 from rdzv.node.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand, Spawn
 from rdzv.node.agent.step import report, wakes_at
 from rdzv.node.cli.options import Options
@@ -14,7 +14,9 @@ pytestmark = pytest.mark.smoke
 
 
 def gpu(xids=(), **state):
-    return Reading(gpus={0: GpuReading(name="GPU 0", **{"used_bytes": 0, "total_bytes": 80 << 30, **state})}, xids=xids)
+    return HardwareReading(
+        gpus={0: GpuReading(name="GPU 0", **{"used_bytes": 0, "total_bytes": 80 << 30, **state})}, xids=xids
+    )
 
 
 class Node(AgentSim):
@@ -132,14 +134,14 @@ def test_memory_is_waited_for_only_while_its_use_falls():
 @pytest.mark.parametrize("fails", [False, True], ids=["it was stopped", "its worker has failed"])
 def test_a_port_that_goes_down_degrades_the_node_and_explains_no_failure_of_its_own(fails):
     node = Node()
-    node.read(Reading(ports={"mlx5_0:1": True}))
+    node.read(HardwareReading(ports={"mlx5_0:1": True}))
     node.running()
     if fails:
         node.ended(0, 1)
     node.desired_state(GATHERING, watermark=1)
     node.gone()
     node.opened()
-    node.read(Reading(ports={"mlx5_0:1": False}))
+    node.read(HardwareReading(ports={"mlx5_0:1": False}))
     health = report(node.agent).health
     assert (health.findings, health.is_degraded, health.warning) == ((), True, "port mlx5_0:1 is down")
     assert (health.is_fault, report(node.agent).offer is not None) == (not fails, True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv.node.agent.diagnosis import hangs
-from rdzv.node.agent.diagnosis.limits import TICK_S, Limits, Reading
+from rdzv.node.agent.diagnosis.limits import TICK_S, HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.pauses import HangWatch
 from rdzv.node.agent.facts import (
     CollectiveFailed,
@@ -293,8 +293,8 @@ def test_no_progress_a_rescue_of_a_later_training_counts_as_progress():
 
 # ------------------------------------------------------------------------------------ the limit of a hang
 
-FOR_RESCUE = Limits(learns=True, for_rescue=True)
-STEP = Reading(changed=1)
+FOR_RESCUE = HangLimits(learns=True, for_rescue=True)
+STEP = WorkerReading(changed=1)
 
 
 def watched(*steps):
@@ -302,7 +302,7 @@ def watched(*steps):
     watch, now = HangWatch(FOR_RESCUE), 0.0
     for changed, (seconds, fields) in enumerate([*steps, (TICK_S, {})], start=1):
         for _ in range(int(seconds / TICK_S)):
-            watch.update({0: Reading(changed=changed, **fields)}, now)
+            watch.update({0: WorkerReading(changed=changed, **fields)}, now)
             now += TICK_S
     return watch
 
@@ -334,7 +334,7 @@ def test_a_step_may_take_five_times_the_longest_and_at_least_two_minutes(steps, 
     ],
 )
 def test_phases_and_first_steps_keep_their_own_limits(fields, limit_s):
-    assert watched((1, {})).limit_s(Reading(changed=1, **fields)) == limit_s
+    assert watched((1, {})).limit_s(WorkerReading(changed=1, **fields)) == limit_s
 
 
 def test_a_node_keeps_the_pauses_of_its_job_and_reports_what_its_daemon_lacks():
@@ -362,9 +362,9 @@ def test_a_returned_restart_counts_in_the_running_round():
     [
         (FOR_RESCUE, 1, STEP, True),
         (FOR_RESCUE, 2, STEP, False),
-        (Limits(steps_s=120), 1, STEP, False),
-        (FOR_RESCUE, 1, Reading(changed=0), False),  # --start-timeout
-        (FOR_RESCUE, 1, Reading(changed=1, stage=Stage.STARTING), False),
+        (HangLimits(steps_s=120), 1, STEP, False),
+        (FOR_RESCUE, 1, WorkerReading(changed=0), False),  # --start-timeout
+        (FOR_RESCUE, 1, WorkerReading(changed=1, stage=Stage.STARTING), False),
     ],
 )
 def test_without_a_restart_only_a_limit_of_the_user_stops_a_worker(limits, max_restarts, reading, only_warns):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.node.agent.diagnosis.limits import BusyWatch, Limits, ProgressWatch, Reading, all_save
+from rdzv.node.agent.diagnosis.limits import BusyWatch, HangLimits, ProgressWatch, WorkerReading, all_save
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
@@ -16,7 +16,7 @@ from rdzv.node.agent.facts import (
     WorkersGone,
     WorkersSeen,
 )
-from rdzv.node.agent.model import WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
+from rdzv.node.agent.model import WORKER_HUNG, Cause, JobWork, LoopPhase, WatchReason
 from rdzv.node.agent.orders import Exit, LeaveRound, LogLine, Stop
 from rdzv.node.agent.step import report, wakes_at
 from rdzv.node.agent.work.busy import watch
@@ -116,7 +116,7 @@ def test_no_node_joins_while_a_worker_is_beyond_its_loop():
 def test_a_phase_that_began_just_before_a_join_gets_half_of_the_grace(ends):
     sim = AgentSim(watches_work=True).running()
     assert none(breaks(sim, "GROWTH"), Stop)
-    assert watch(sim.agent) is Watch.END_PHASES
+    assert watch(sim.agent) is WatchReason.END_PHASES
     assert none(sees(sim, *EVALUATES), Stop)
     sim.now = sim.now + 5 if ends else wakes_at(sim.agent)
     assert only(sees(sim) if ends else sim.receive(TimePassed()), Stop).grace_s == (25 if ends else 15)
@@ -164,7 +164,7 @@ def test_a_new_node_learns_the_step_from_the_daemon_and_prints_its_line_once():
 
 
 def readings(idle_s=0.0, **values):
-    return {0: Reading(**{"changed": 1, "idle_s": idle_s, **values})}
+    return {0: WorkerReading(**{"changed": 1, "idle_s": idle_s, **values})}
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def readings(idle_s=0.0, **values):
     ],
 )
 def test_which_workers_are_busy(first, later, is_busy):
-    watch = BusyWatch(progress=ProgressWatch(Limits()), must_leave=False, patience_s=600)
+    watch = BusyWatch(progress=ProgressWatch(HangLimits()), must_leave=False, patience_s=600)
     watch.update(readings(**first), 0.0)
     assert bool(watch.update(readings(**{**first, **later}), later.get("idle_s", 1.0))) == is_busy
 
@@ -191,11 +191,11 @@ def test_which_workers_are_busy(first, later, is_busy):
 @pytest.mark.parametrize(
     ("limits", "reading", "limit_s"),
     [
-        (Limits(steps_s=4), {}, 4),
-        (Limits(steps_s=300), {"stage": Stage.FIRST_STEPS}, 1500),
-        (Limits(start_s=700), {"stage": Stage.STARTING}, 700),
-        (Limits(learns=True), {}, 900),
-        (Limits(learns=True), {"phase": "validation", "is_paced": True}, 900),
+        (HangLimits(steps_s=4), {}, 4),
+        (HangLimits(steps_s=300), {"stage": Stage.FIRST_STEPS}, 1500),
+        (HangLimits(start_s=700), {"stage": Stage.STARTING}, 700),
+        (HangLimits(learns=True), {}, 900),
+        (HangLimits(learns=True), {"phase": "validation", "is_paced": True}, 900),
     ],
 )
 def test_a_silent_worker_is_busy_until_it_hangs(limits, reading, limit_s):
@@ -207,7 +207,7 @@ def test_a_silent_worker_is_busy_until_it_hangs(limits, reading, limit_s):
 
 
 def test_the_wait_for_a_busy_worker_follows_the_learnt_limit():
-    progress = ProgressWatch(Limits(learns=True))
+    progress = ProgressWatch(HangLimits(learns=True))
     for second in range(501):
         progress.update(readings(changed=1 + second // 500), second)
     watch = BusyWatch(progress=progress, must_leave=True, patience_s=600)

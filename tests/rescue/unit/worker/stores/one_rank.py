@@ -10,7 +10,7 @@ from rdzv.rescue.node.slots import Slots
 from rdzv.rescue.storage.places import slots
 from rdzv.rescue.storage.places.files import Files
 from rdzv.rescue.worker.stores.slots import finding, pace, pressure
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller, Start
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.plan import Destination
 from rdzv.state.exchange import Exchange
@@ -24,8 +24,8 @@ class Rank:
         self.model = torch.nn.Sequential(torch.nn.Linear(40, 300), torch.nn.Linear(300, 1))
         self.optimizer, self.files = torch.optim.AdamW(self.model.parameters()), Files(training)
         self.parts = ShardTensors(found=self.tensors())
-        self.keeper = SlotKeeper(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
-        self.writes = self.keeper.voter.outlets[Destination.STORAGE]
+        self.filler = SlotFiller(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
+        self.writes = self.filler.voter.outlets[Destination.STORAGE]
         self.steps, self.states = 0, {}
 
     def tensors(self):
@@ -35,17 +35,17 @@ class Rank:
     def step(self, count=1):
         for _ in range(count):
             self.model(torch.randn(4, 40)).sum().backward()
-            self.keeper.before_update()
+            self.filler.before_update()
             self.optimizer.step()
             self.steps += 1
             self.parts.found = self.tensors()
             self.states[self.steps] = {key: it.detach().clone() for key, it in self.parts.found.items()}
-            self.keeper.mark()
-            self.keeper.end_step(self.steps, lambda: {"ranks": {0: {}}})
+            self.filler.mark()
+            self.filler.end_step(self.steps, lambda: {"ranks": {0: {}}})
 
     def found(self):
         """Return the step that the next round would resume from, whose tensors must be those of that step."""
-        self.keeper.wait()
+        self.filler.wait()
         if (newest := finding.Search(self.files.training, Exchange()).newest) is None:
             return None
         state = self.states[step := newest.name.step]
@@ -73,7 +73,7 @@ def rank(launcher, tmp_path, caplog):
     (tmp_path / "it.json").write_text('{"version": 2}')
     it = Rank(str(tmp_path / "it"))
     yield it
-    it.keeper.file_now()
+    it.filler.file_now()
 
 
 def lose_host():

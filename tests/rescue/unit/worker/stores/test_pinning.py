@@ -34,10 +34,10 @@ def driver(rank, monkeypatch):
     monkeypatch.setattr(mapped, "enter_gpu", id)
     monkeypatch.setattr(mapped, "_refusal", threading.Event())
     monkeypatch.setattr(mapped, "PIECE_BYTES", PIECE)
-    driver.slots = rank.keeper.voter.shelf.copier.slots
+    driver.slots = rank.filler.voter.shelf.copier.slots
     driver.slots._gpu = 0
     yield driver
-    rank.keeper.wait()
+    rank.filler.wait()
     driver.slots._gpu = None
     driver.slots.wait()
     driver.slots.unmap()
@@ -46,13 +46,13 @@ def driver(rank, monkeypatch):
 def test_pin_beside_the_steps_the_first_copy_is_unpinned_and_only_used_slots_follow(rank, driver):
     rank.step()
     assert (rank.found(), driver.pinned) == (1, {})
-    rank.keeper.before_update()
+    rank.filler.before_update()
     driver.slots.wait()
     sizes = [slot.allocated_bytes for slot in slots.of_this_worker() if slot.allocated_bytes]
     assert (len(sizes), sum(sizes)) == (2, sum(driver.pinned.values()))
     assert (max(driver.pinned.values()), driver.threads, rank.found()) == (PIECE, {"rdzv-pin"}, 1)
 
-    driver.slots.release(rank.keeper.voter.shelf.slots[1:2])
+    driver.slots.release(rank.filler.voter.shelf.slots[1:2])
     assert sum(driver.pinned.values()) == sizes[0]
 
 

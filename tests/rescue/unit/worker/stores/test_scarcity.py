@@ -37,7 +37,7 @@ def test_scarce_memory_a_slow_leak_ends_with_a_recent_write(launcher, tmp_path, 
         while looks.get(timeout=60) > free:
             pass
         rank.step()
-        rank.keeper.wait()
+        rank.filler.wait()
         rank.writes.wait()
         written.update(stored_steps(rank))
     lose_host()
@@ -49,7 +49,7 @@ def test_scarce_memory_a_slow_leak_ends_with_a_recent_write(launcher, tmp_path, 
 def two_stored(rank):
     for _ in range(2):
         rank.step()
-        rank.keeper.file_now()
+        rank.filler.file_now()
     assert stored_steps(rank) == [1, 2]
     return rank
 
@@ -122,7 +122,7 @@ def test_after_edquot_each_later_save_gets_room(two_stored):
     two_stored.files.note_over_quota()
     room.give_way()
     two_stored.step()
-    two_stored.keeper.file_now()
+    two_stored.filler.file_now()
     assert stored_steps(two_stored) == [3]
     room.give_way()
     assert stored_steps(two_stored) == []

@@ -43,10 +43,10 @@ def test_each_step_is_in_memory_and_an_earlier_one_in_the_folder(rank):
 
 def test_shards_that_were_copied_in_different_hooks_form_no_snapshot(rank):
     rank.step(2)
-    rank.keeper.wait()
-    labels = rank.keeper.voter.shelf.labels
+    rank.filler.wait()
+    labels = rank.filler.voter.shelf.labels
     [usual] = [shard for shard in labels.values() if shard.name.step == 2]
-    rank.keeper.copy_alone(2, lambda: {"ranks": {0: {}}}, "hooks1")
+    rank.filler.copy_alone(2, lambda: {"ranks": {0: {}}}, "hooks1")
     [in_hook] = [shard for shard in labels.values() if shard.name.step == 2]
     assert in_hook.name.round_token == usual.name.round_token
     assert label.Name.parse(str(in_hook.name)) == in_hook.name
@@ -79,7 +79,7 @@ def test_a_folder_that_hangs_holds_no_step_up(rank, monkeypatch):
 @pytest.mark.parametrize("through", ["data", "itself", "moments"])
 def test_weights_that_a_hook_swaps_and_puts_back_during_the_copy_are_not_kept(rank, monkeypatch, caplog, through):
     rank.step(3)
-    rank.keeper.wait()
+    rank.filler.wait()
     copy_all, weight = copier.torch_private.copy_all, rank.model[0].weight
 
     def copy_while_swapped(targets, sources):
@@ -101,12 +101,12 @@ def test_weights_that_a_hook_swaps_and_puts_back_during_the_copy_are_not_kept(ra
 
 def test_a_state_that_is_not_finite_is_not_used_and_does_not_replace_the_folder(rank, caplog):
     rank.step(2)
-    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
-    assert rank.keeper.file_now()
+    assert rank.filler.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert rank.filler.file_now()
     with torch.no_grad():
         rank.model[0].weight[7, 7] = torch.nan
     rank.step(3)
-    assert not rank.keeper.file_now()
+    assert not rank.filler.file_now()
     assert rank.found() == 2
     assert "the state of step 5 is not finite" in caplog.text
 
@@ -114,7 +114,7 @@ def test_a_state_that_is_not_finite_is_not_used_and_does_not_replace_the_folder(
 @pytest.mark.parametrize("damage", ["zeros", "cut", "label", "version"])
 def test_a_damaged_file_leads_to_the_step_before(rank, monkeypatch, caplog, damage):
     rank.step(2)
-    assert rank.keeper.file_now()
+    assert rank.filler.file_now()
     lose_host()
     (path,) = rank.files.path.glob("*-step-2-*/*.shard")
     with path.open("r+b") as file:
@@ -146,8 +146,8 @@ def small_disk(monkeypatch, size):
 def test_try_the_last_write_a_launcher_that_leaves_heeds_no_estimate(rank, launcher, monkeypatch):
     small_disk(monkeypatch, 0)
     rank.step(2)
-    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
-    assert (rank.keeper.can_be_filed(), rank.files.labels()) == (True, [])
+    assert rank.filler.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert (rank.filler.can_be_filed(), rank.files.labels()) == (True, [])
     asyncio.run(launcher.promise())
     asyncio.run(launcher.leave())
     assert ([shard.name.step for shard in rank.files.labels()], launcher.warnings) == ([2], [])
@@ -155,7 +155,7 @@ def test_try_the_last_write_a_launcher_that_leaves_heeds_no_estimate(rank, launc
 
 def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(rank, monkeypatch):
     rank.step()
-    rank.keeper.wait()
+    rank.filler.wait()
     slot = slots.of_this_worker()[0]
     small_disk(monkeypatch, 3 * 4 * slot.label().end + room.SPARE_BYTES)
     for at in range(4):
@@ -202,7 +202,7 @@ def test_a_slot_that_cannot_be_allocated_is_an_obstacle_and_no_crash(rank, monke
 
 def test_a_launcher_that_is_left_out_delivers_what_it_has_promised(rank, launcher, monkeypatch):
     rank.step(4)
-    rank.keeper.wait()
+    rank.filler.wait()
     asyncio.run(launcher.promise())
     monkeypatch.setattr(slots, "of_this_worker", list)  # the next round runs on a spare
     delivery = threading.Timer(0.1, asyncio.run, [launcher.leave()])
@@ -216,7 +216,7 @@ def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monke
     rank.step(2)
     rank.writes.wait()
     rank.step(2)
-    rank.keeper.wait()
+    rank.filler.wait()
     asyncio.run(launcher.promise())
     lose_host()
     monkeypatch.setattr(finding, "STALL_S", 0.05)
@@ -227,8 +227,8 @@ def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monke
 @pytest.mark.parametrize("source", ["memory", "folder"])
 def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(rank, source):
     rank.step(2)
-    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
-    assert rank.keeper.file_now()
+    assert rank.filler.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert rank.filler.file_now()
     shard = rank.files.labels()[-1]
     rank.files.promise("replica", [replace(shard, end=shard.end - 64, checksum=None)])
     if source == "folder":
@@ -238,7 +238,7 @@ def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(r
 
 def test_a_round_waits_while_a_launcher_still_writes_its_older_shard(rank, launcher, monkeypatch):
     rank.step(4)
-    rank.keeper.wait()
+    rank.filler.wait()
     rank.writes.wait()
     asyncio.run(launcher.promise())
     slot, shard = next((it, own) for it in slots.of_this_worker() if (own := it.label()) and own.name.step == 4)
@@ -260,7 +260,7 @@ def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
     answers = threading.Event()
     monkeypatch.setattr(Files, "write", lambda *_: answers.wait())
     rank.step(4)
-    rank.keeper.wait()
+    rank.filler.wait()
     answers.set()
     assert all(it.label() for it in slots.of_this_worker()[:3])
     asyncio.run(launcher.drop(rank.files.training))
@@ -283,8 +283,8 @@ def next_round(training, steps):
     """Return a rank that has begun at step 0, and has written its last step."""
     it = Rank(training, finding.Search(training, Exchange()).start(resumes=False))
     it.step(steps)
-    assert it.keeper.keep_now(steps, lambda: {"ranks": {0: {}}})
-    assert it.keeper.file_now()
+    assert it.filler.keep_now(steps, lambda: {"ranks": {0: {}}})
+    assert it.filler.file_now()
     return it
 
 
@@ -292,7 +292,7 @@ def next_round(training, steps):
 @pytest.mark.parametrize("end", ["drop", "void"])
 def test_a_node_that_sat_out_brings_no_dropped_snapshot_back(rank, launcher, end, way):
     rank.step(6)
-    rank.keeper.file_now()
+    rank.filler.file_now()
     training, held = rank.files.training, [(it, own) for it in slots.of_this_worker() if (own := it.label())]
     with sitting_out() as spare:
         if end == "drop":
@@ -310,7 +310,7 @@ def test_a_node_that_sat_out_brings_no_dropped_snapshot_back(rank, launcher, end
 
 def test_a_snapshot_that_no_round_has_seen_is_older_than_those_of_later_rounds(rank):
     rank.step(6)
-    rank.keeper.file_now()
+    rank.filler.file_now()
     shutil.rmtree(rank.files.path)  # it has given way to a checkpoint
     with sitting_out():
         later = next_round(rank.files.training, 2)
@@ -319,7 +319,7 @@ def test_a_snapshot_that_no_round_has_seen_is_older_than_those_of_later_rounds(r
 
 def test_snapshots_without_a_record_of_their_generation_are_used_and_can_be_dropped(rank, launcher, tmp_path):
     rank.step(2)
-    rank.keeper.file_now()
+    rank.filler.file_now()
     next(tmp_path.glob("it.generation-*")).unlink()
     assert rank.found() == 2
     asyncio.run(launcher.drop(rank.files.training))
@@ -330,7 +330,7 @@ def test_snapshots_without_a_record_of_their_generation_are_used_and_can_be_drop
 
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
     rank.step()
-    rank.keeper.wait()
+    rank.filler.wait()
     slot = slots.of_this_worker()[0]
     with pytest.raises(Refused, match="overwritten"):
         rank.files.write(slot, slot.label(), slot.erase)
@@ -340,11 +340,11 @@ def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
 @pytest.mark.parametrize(("snapshots", "kept"), [(5.5, [3, 4]), (4.5, [3, 4]), (3.5, [1])])
 def test_the_step_before_takes_no_room_from_the_next_write(rank, monkeypatch, snapshots, kept):
     rank.step()
-    rank.keeper.file_now()
+    rank.filler.file_now()
     small_disk(monkeypatch, snapshots * rank.files.written_bytes() + room.SPARE_BYTES)
     for _ in range(3):
         rank.step()
-        rank.keeper.file_now()
+        rank.filler.file_now()
     assert [shard.name.step for shard in rank.files.labels()] == kept
 
 
@@ -356,13 +356,13 @@ def test_the_step_before_gives_way_to_a_write_that_exceeds_a_quota(rank, monkeyp
     monkeypatch.setattr(os, "fsync", fsync)
     for _ in range(5):
         rank.step()
-        rank.keeper.file_now()
+        rank.filler.file_now()
     assert [shard.name.step for shard in rank.files.labels()] == [5]
 
 
 def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
     rank.step(2)
-    rank.keeper.file_now()
+    rank.filler.file_now()
     shard = rank.files.labels()[-1]
     keeping.after_write(Disk(), rank.files.training, replace(shard.name, generation=0, number=99), is_complete=True)
     assert shard in rank.files.labels()
@@ -379,7 +379,7 @@ def test_a_snapshot_of_an_earlier_round_is_removed_once_its_step_is_reached(rank
 
 def test_another_shape_is_refused(rank):
     rank.step()
-    rank.keeper.wait()
+    rank.filler.wait()
     own = finding.Search(rank.files.training, Exchange()).newest.own
     with pytest.raises(Refused, match="another shape"):
         image.fill({("0.weight", ""): torch.empty(300, 41)}, [own])
@@ -397,7 +397,7 @@ def test_a_copy_that_slows_its_step_without_a_wait_is_made_less_often(rank, monk
     monkeypatch.setattr(copier.Copier, "copy", slow_copy)
     for _ in range(50):
         rank.step()
-        rank.keeper.wait()
+        rank.filler.wait()
         clock.now += 1
     assert 46 < rank.found() <= 50
     assert clock.now < 50 + 30 * 0.07
@@ -422,7 +422,7 @@ def test_a_write_begins_in_each_interval_with_a_new_copy(rank, monkeypatch, copy
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: rank.steps))
     monkeypatch.setenv(worker.RESCUE_JOB, '{"write_interval_s": 6}')
     rank = Rank(rank.files.training)
-    voter, written = rank.keeper.voter, set()
+    voter, written = rank.filler.voter, set()
     voter.plan = replace(voter.plan, pace=pace.Pace(interval=copy_interval), next_copy=1 + copy_interval)
     for _ in range(23):
         rank.step()
@@ -434,7 +434,7 @@ def test_a_write_begins_in_each_interval_with_a_new_copy(rank, monkeypatch, copy
 def test_a_shard_that_is_lost_before_the_first_write_is_named(rank, caplog):
     assert (rank.found(), caplog.text) == (None, "")
     rank.step()
-    rank.keeper.wait()
+    rank.filler.wait()
     slot = slots.of_this_worker()[0]
     slot.commit(replace(slot.label(), world_size=2))
     assert rank.found() is None
@@ -448,12 +448,12 @@ def run_short():
 
 
 def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, caplog):
-    rank.keeper.voter.has_fallback = True
+    rank.filler.voter.has_fallback = True
     rank.step(3)
     run_short()
     rank.step(4)
     assert "memory for only 2 copies" in caplog.text
-    assert rank.keeper.keep_now(7, dict)
+    assert rank.filler.keep_now(7, dict)
     run_short()
     rank.step(3)
     assert "memory for only one copy" in caplog.text
@@ -502,7 +502,7 @@ def one_slot(monkeypatch):
 def test_a_kill_during_the_copy_into_the_only_slot_leaves_the_written_step(one_slot, rank):
     train(rank, 15)
     assert (rank.found(), allocated_slots()) == (13, 1)
-    assert rank.keeper.keep_now(15, lambda: {"ranks": {0: {}}})
+    assert rank.filler.keep_now(15, lambda: {"ranks": {0: {}}})
     assert rank.found() == 15
     lose_host()
     assert rank.found() == 1
@@ -522,34 +522,34 @@ def test_a_resumed_step_is_written_before_its_only_slot_is_overwritten(one_slot,
     train(second, 2)
     assert [label.name.step for label in rank.files.labels()] == [8]
     train(second, 8)
-    assert second.keeper.voter.plan.whole.boundary > 3
+    assert second.filler.voter.plan.whole.boundary > 3
     assert allocated_slots() == 1
 
 
 @pytest.mark.parametrize(("peak_bytes", "count"), [(0, pace.SLOTS), (2 * 10**9, 2)])
 def test_slots_return_after_a_pause_if_the_highest_peak_leaves_room(rank, monkeypatch, peak_bytes, count):
-    shelf = rank.keeper.voter.shelf
+    shelf = rank.filler.voter.shelf
     monkeypatch.setattr(memory, "free_bytes", lambda: 10**9)
     monkeypatch.setattr(memory, "free_or_shared_bytes", lambda: 10**9)
     train(rank, 3)
     shelf.copier.slots.give_way(shelf.slots)
     train(rank, 5)
-    assert rank.keeper.voter.plan.slot_count == 2
+    assert rank.filler.voter.plan.slot_count == 2
     shelf.memory._lowest = 10**9 - peak_bytes
     shelf._measures_at -= pace.REGROW_S
     train(rank, 5)
-    assert rank.keeper.voter.plan.slot_count == count
+    assert rank.filler.voter.plan.slot_count == count
 
 
 def test_a_last_slot_that_has_given_way_keeps_the_stored_step_and_returns(rank, monkeypatch, caplog):
     monkeypatch.setattr(pace, "slots_wanted", lambda *_, **__: 1)
-    voter = rank.keeper.voter
+    voter = rank.filler.voter
     train(rank, 9)
     run_short()
     train(rank, 9)
     assert not allocated_slots()
     assert [label.name.step for label in rank.files.labels()] == [1]
-    assert not rank.keeper.keep_now(rank.steps, dict)
+    assert not rank.filler.keep_now(rank.steps, dict)
     assert caplog.text.count("no step is copied now") == 1
     voter.shelf._measures_at -= pace.REGROW_S
     train(rank, 3)
@@ -561,7 +561,7 @@ def test_a_job_does_not_wait_for_its_last_slot_for_ever(rank, monkeypatch):
     train(rank, 3)
     run_short()
     train(rank, 3)
-    rank.keeper.voter.times._first_at -= SLOTLESS_S
+    rank.filler.voter.times._first_at -= SLOTLESS_S
     with pytest.raises(NoRoom, match="has run short of memory"):
         train(rank, 2)
 

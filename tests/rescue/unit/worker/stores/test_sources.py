@@ -11,7 +11,7 @@ from rdzv.rescue.storage.core.label import to_fields
 from rdzv.rescue.storage.core.retention import is_replaced_by
 from rdzv.rescue.storage.mover.copies import Copies
 from rdzv.rescue.storage.places.files import Files
-from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.files.places import Absent
 from rdzv.rescue.worker.stores.slots import pace, remote
 from rdzv.rescue.worker.stores.slots.chooser import Chooser, Holding
 from rdzv.rescue.worker.stores.slots.plan import Destination, Sender, Snapshot, Vote, decide, first_plan
@@ -26,7 +26,7 @@ def test_a_copy_that_fails_leads_to_another_one_then_to_storage_and_then_to_none
     copies = [Offered(label_of(7, rank=1), PARTNER), Offered(label_of(7, rank=1), OTHER)]
     own = [to_fields(label_of(step)) for step in (7, 9)]
     survivor = Holding(own, [], 0, 0, peer=None, copies=list(map(remote.offer_to_fields, copies)))
-    chooser = Chooser(Files(str(tmp_path / "abc"), is_local=True), Away(), print)
+    chooser = Chooser(Files(str(tmp_path / "abc"), is_local=True), Absent(), print)
     tasks = chooser.first_tasks([survivor, Holding([], [], 0, 0, peer=None, copies=[])])
     tried = []
     while tasks[1].shard is not None:

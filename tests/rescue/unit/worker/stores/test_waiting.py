@@ -12,8 +12,8 @@ from rdzv.rescue.storage import mover_calls
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.stores.slots import filing
 from rdzv.rescue.worker.stores.slots.chooser import Task
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.finding import Search
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.worker.stores.slots.plan import Destination
 from rdzv.rescue.worker.stores.slots.writes import Writes
 from rdzv.state import meanwhile
@@ -50,11 +50,11 @@ def test_the_last_upload():
     ranks = Ranks()
     writes = Writes.__new__(Writes)
     writes._start(threading.Thread(target=ranks.has_waited.wait, args=(30,)))
-    keeper = SlotKeeper.__new__(SlotKeeper)
-    keeper._ranks = ranks
-    keeper.voter = SimpleNamespace(outlets={Destination.STORAGE: writes})
-    keeper._vote = lambda: SimpleNamespace(plan=SimpleNamespace(sending={}))
-    keeper._finish_write()
+    filler = SlotFiller.__new__(SlotFiller)
+    filler._ranks = ranks
+    filler.voter = SimpleNamespace(outlets={Destination.STORAGE: writes})
+    filler._vote = lambda: SimpleNamespace(plan=SimpleNamespace(sending={}))
+    filler._finish_write()
     assert ranks.has_waited.is_set()
 
 

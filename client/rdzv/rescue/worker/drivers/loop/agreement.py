@@ -28,7 +28,7 @@ from rdzv.rescue.worker.drivers.loop.channel import SideChannel
 from rdzv.rescue.worker.replica_groups import Ballot
 from rdzv.rescue.worker.saved_step import Stored, of_rows
 from rdzv.rescue.worker.sharing import Sharing
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.plan import Reason, Ticket, Vote
 from rdzv.rescue.worker.stores.store import gather_rows
 from rdzv.state import values
@@ -85,10 +85,10 @@ class _Meeting(NamedTuple):
 class Agreement:
     """The training thread calls the public methods. Only `together` waits for other ranks."""
 
-    def __init__(self, training: Training, channel: SideChannel, keeper: SlotKeeper) -> None:
+    def __init__(self, training: Training, channel: SideChannel, filler: SlotFiller) -> None:
         self._training = training
         self._channel = channel
-        self._voter = keeper.voter
+        self._voter = filler.voter
         self._pid = os.getpid()
         self._reader = ThreadPoolExecutor(1, "rdzv-shard-copy")  # while the side thread waits for a vote
         self._boundary: Boundary | None = None  # from `submit` until its update

@@ -76,7 +76,7 @@ class _CommonProbe(NamedTuple):
 class LoopRun(run.Run):
     """The `Run` of a hand-written loop. Unlike a trainer's, its ranks need not make the same calls in their steps.
 
-    It has a keeper beside its store, because the ranks follow the plan even after a survivor has replaced the slots.
+    It has a filler beside its store, because the ranks follow the plan even after a survivor has replaced the slots.
     """
 
     _is_loop = True
@@ -100,7 +100,7 @@ class LoopRun(run.Run):
 
     def open_gap(self) -> bool:
         """Begin to count boundaries, unless this rank has more to do at the next one. Call this while it rests."""
-        voter = self._keeper.voter
+        voter = self._filler.voter
         is_quiet = voter.times.reached + 1 < voter.plan.quiet_until and not stopping.is_prepared()
         if is_quiet and self._may_count() and self._agreement is not None and not self._agreement.has_own_request:
             self._gate = stopping.gate()
@@ -113,7 +113,7 @@ class LoopRun(run.Run):
         store = self.store
         if not self.gap.is_open or store is None:
             return False
-        voter = self._keeper.voter
+        voter = self._filler.voter
         request = self._channel.arrival
         has_news = self._gate[0] or store.guard.is_asked or (request is not None and request.is_completed())
         is_sound = store.is_armed and store.is_copying and self._loss is None
@@ -184,14 +184,14 @@ class LoopRun(run.Run):
         boundary = self.taken = Boundary(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
         is_needed = is_audit or self.must_compare_all or self._has_put_off or not self._may_skip_steps()
-        is_paced = self._keeper.is_paced
+        is_paced = self._filler.is_paced
         self._has_skipped = is_paced and not is_needed
         self._skipped = self._skipped + 1 if is_paced else 0
         if self._has_skipped or not self._reductions.check_finished():
             self._carried.skip()
         else:
             self._read_boundary(boundary, remade)
-        self._keeper.allow(self._allowed_interval_s(), capture_interval=self._budget.interval)
+        self._filler.allow(self._allowed_interval_s(), capture_interval=self._budget.interval)
         self._gap = 0
         self._note_changes()
         if self._skipped < CHECKED_STEPS:
@@ -289,9 +289,9 @@ class LoopRun(run.Run):
 
     def save_for_script(self, *, may_put_off: bool) -> bool:
         """Save the present boundary for the script's own stop. Return True if that waits for the next one."""
-        if may_put_off and self._in_store(lambda: self._keeper.has_short_steps) and self.puts_off_stop():
+        if may_put_off and self._in_store(lambda: self._filler.has_short_steps) and self.puts_off_stop():
             return True
-        if self._in_store(lambda: self._keeper.can_copy_at_once):
+        if self._in_store(lambda: self._filler.can_copy_at_once):
             self.save_now()
         if self._agreement is not None:  # the script may go on to the end of its epoch
             self._in_store(self._agreement.open_gap)
@@ -337,7 +337,7 @@ class LoopRun(run.Run):
 
     def note_reading(self, seconds: float) -> None:
         """Add the time for which a resume would read data again to the stated cost of a failure."""
-        self._keeper.note_reading(seconds)
+        self._filler.note_reading(seconds)
 
     def reject(self, why: str) -> None:
         """Raise RuntimeError, because the restored boundary does not fit. A later job may have other data."""
@@ -395,13 +395,13 @@ class LoopRun(run.Run):
             self._copied.found = {}
             self._common = None
             del self.state, self._adapter, self.model, self._carried
-            self._keeper.let_go()
+            self._filler.let_go()
 
     def _finish(self) -> None:
         """Write the last boundary to the folder. All ranks are here, which was not certain after a `break`."""
         if self._agreement is not None:
             self.taken = None
-            self._agreement.together(lambda: self.is_copied and self._keeper.file_now(), has_ended=True)
+            self._agreement.together(lambda: self.is_copied and self._filler.file_now(), has_ended=True)
         if self._loss is not None and self.is_armed:
             launcher_link.name_obstacle(NO_EXCHANGE.format(self._loss.why))
         if self.is_armed:
@@ -411,7 +411,7 @@ class LoopRun(run.Run):
     def _record_last_boundary(self) -> None:
         if not self.record.fields.get("has_ended"):
             self.record_end(it for ref in self._weights if (it := ref()) is not None)
-        whole = self._keeper.whole_step
+        whole = self._filler.whole_step
         last = self._stored - 1 if whole is None else min(self._stored - 1, whole)
         self.record.update(last_point=max(0, last))
 
@@ -424,12 +424,12 @@ class LoopRun(run.Run):
         self._ranks.notice = self.left_out.notice
         self._carried = CarriedTensors(self.state.graph, only_averages=False)
         run.before_next.append(self._finish)
-        self._keeper = self._new_keeper(tickets=LOOP_TICKETS if self.contents.size > 1 else 1)
+        self._filler = self._new_filler(tickets=LOOP_TICKETS if self.contents.size > 1 else 1)
         try:
-            self._copy_with(self._keeper, wait_for_copy=partial(self._channel.thread.wait, for_others=False))
+            self._copy_with(self._filler, wait_for_copy=partial(self._channel.thread.wait, for_others=False))
         except NoRoom as why:
             self._do_without_copies(why)
-        self._agreement = Agreement(self, self._channel, self._keeper)
+        self._agreement = Agreement(self, self._channel, self._filler)
 
     def _can_do_without_copies(self) -> bool:
         return self.is_shared and not self._ranks.is_large and (self.sharing is None or self.sharing.is_uniform)
@@ -498,7 +498,7 @@ class LoopRun(run.Run):
         """A small state is not divided, so that no copy of it depends on what the other ranks have."""
         assert reading.survey is not None
         self._adopt(reading.survey, reading.step, ballots, 0 if self._ranks.is_large else pace.SMALL_BYTES)
-        self._keeper.note_fallback(self._can_do_without_copies())
+        self._filler.note_fallback(self._can_do_without_copies())
 
     def note_rows(self, rows: RankStates) -> None:
         self.left_out.print_new(rows)
@@ -564,16 +564,16 @@ class LoopRun(run.Run):
 
     def _answer(self, ticket: Ticket, boundary: Boundary, reading: Reading) -> None:
         if ticket.slot is None:
-            self._keeper.decline(ticket, boundary.step, ticket.reason)
+            self._filler.decline(ticket, boundary.step, ticket.reason)
         elif reading.row is None:
-            self._keeper.decline(ticket, boundary.step, Reason.UNREAD)
+            self._filler.decline(ticket, boundary.step, Reason.UNREAD)
         elif reading.division is None:
-            self._keeper.decline(ticket, boundary.step, Reason.OTHER_TENSORS)
+            self._filler.decline(ticket, boundary.step, Reason.OTHER_TENSORS)
         else:
             step = SavedStep(step=boundary.step, unsaved_steps=ticket.gap - 1)
             small = self.contents.of_shard(step, {self._ranks.rank(): reading.row.stored()})
             common = _checksum(reading.division, reading.common) if reading.division else 0
-            self._keeper.copy_provisionally(ticket, boundary.step, small, Seal(*boundary.places, common))
+            self._filler.copy_provisionally(ticket, boundary.step, small, Seal(*boundary.places, common))
 
 
 def _checksum(*parts: object) -> int:

@@ -127,7 +127,7 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
 
 
 def _search(folder: Folder, ranks: Exchange, patience: Patience) -> Search:
-    patience.weigh(waiting.that_matters(bringing.bring(ranks, [folder.stem], places.Away())))
+    patience.weigh(waiting.that_matters(bringing.bring(ranks, [folder.stem], places.Absent())))
     is_local = ranks.any(places.is_first_on_node() and _index_of(folder).get("is_local"))
     return Search(str(folder.stem), ranks, is_local=is_local, patience=patience)
 

@@ -29,8 +29,8 @@ from rdzv.rescue.worker.files.writer import Contents
 from rdzv.rescue.worker.guards.replicas import ReplicaVote
 from rdzv.rescue.worker.identity import fingerprints, record
 from rdzv.rescue.worker.saved_step import point_in, with_point
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.slots.finding import Search
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.store import SlotStore
 from rdzv.rescue.worker.stores.store import FinishedStep, Store
@@ -143,9 +143,9 @@ class ShardedCheckpoint:
         self._number += 1
         self._record(saved_after=0)
         start = search.start(resumes=resumes)
-        keeper = SlotKeeper(files, slots.of_this_worker(), parts, self._ranks, start)
-        keeper.require_slots()
-        self._store = SlotStore(folder, self._ranks, keeper)
+        filler = SlotFiller(files, slots.of_this_worker(), parts, self._ranks, start)
+        filler.require_slots()
+        self._store = SlotStore(folder, self._ranks, filler)
         self._ranks.meet(parts.replicas)
         return self._store
 

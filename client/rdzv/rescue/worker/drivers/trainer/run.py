@@ -568,7 +568,7 @@ class TrainerRun(Run):
             self._leave_slots(str(why))
 
     def _copy_each_step(self) -> None:
-        self._copy_with(self._new_keeper(), fall_back=self._leave_slots)
+        self._copy_with(self._new_filler(), fall_back=self._leave_slots)
 
     def _leave_slots(self, why: str) -> None:
         """All ranks call this."""

@@ -27,7 +27,7 @@ shelf.py        the slots of a rank, by the numbers of the plan
 voter.py        fills them, votes with the times of step_times.py, and carries the decisions out
 announcements.py  the lines and the log of these decisions
 reporter.py     what the launcher learns of them
-keeper.py       gives the voter of a trainer its thread and its collective
+filler.py       gives the voter of a trainer its thread and its collective
 later.py        keeps the snapshots of the script's later trainings
 finding.py      finds, fetches and checks the snapshot that a round resumes from; chooser.py is the part of rank 0
 remote.py       reads the shards of other nodes and of the bucket

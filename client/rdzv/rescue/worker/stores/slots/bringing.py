@@ -26,7 +26,7 @@ from rdzv.rescue.storage.places.place import ask
 from rdzv.rescue.worker import job
 from rdzv.rescue.worker.check import records
 from rdzv.rescue.worker.files import places
-from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.files.places import Absent
 from rdzv.rescue.worker.launcher_link import log
 from rdzv.rescue.worker.stores.slots import remote
 from rdzv.state import exchange, meanwhile
@@ -37,7 +37,7 @@ indexes: dict[Path, dict[str, Any]] = {}  # on rank 0: the newest that this roun
 beside_shards: dict[str, dict[str, bytes]] = {}  # by training and ending; see rdzv.rescue.worker.formats.side_files
 
 
-def bring(ranks: Exchange, trainings: Sequence[Path], away: Away) -> list[Doubt]:
+def bring(ranks: Exchange, trainings: Sequence[Path], away: Absent) -> list[Doubt]:
     """Fill `indexes`, and return on rank 0 what may hide one. All ranks call this before a search. It writes nothing.
 
     `ranks` gets only values that JSON can hold.
@@ -88,7 +88,7 @@ def stored_with(shard: Label) -> dict[str, bytes]:
     return remote.call(FetchStoredRecords(keyed(shard)), stall_s=mover_calls.TRANSFER_S)
 
 
-def _copies_here(stem: Path, holdings: Sequence[Holding], away: Away) -> list[Answer[dict[str, Any]]]:
+def _copies_here(stem: Path, holdings: Sequence[Holding], away: Absent) -> list[Answer[dict[str, Any]]]:
     """Read an index from this rank's folder, slots and mover. Rank 0 asks the bucket if these have none."""
     key = key_of(str(stem))
     doing = f"read the index of {stem}"

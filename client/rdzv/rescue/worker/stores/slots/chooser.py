@@ -15,7 +15,7 @@ from rdzv.rescue.storage.core.label import Label, Name, from_fields, to_fields
 from rdzv.rescue.storage.places import generations
 from rdzv.rescue.storage.places.files import Files
 from rdzv.rescue.worker import job, launcher_link, messages
-from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.files.places import Absent
 from rdzv.rescue.worker.stores.slots import remote
 from rendezvousd.common.partners import Peer
 
@@ -53,7 +53,7 @@ class Task(NamedTuple):
 class Chooser:
     """Knows all shards, and offers one snapshot after the other."""
 
-    def __init__(self, files: Files, away: Away, say: Callable[[str], None]) -> None:
+    def __init__(self, files: Files, away: Absent, say: Callable[[str], None]) -> None:
         """`say` prints why something is not used."""
         self.doubts: list[Doubt] = []
         self.sources: Sources | None = None  # of the last offer

@@ -27,12 +27,12 @@ from rdzv.rescue.storage.places.slots import Memory, Slot
 from rdzv.rescue.worker import job, launcher_link, messages
 from rdzv.rescue.worker.check import records
 from rdzv.rescue.worker.files.patience import Patience
-from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.files.places import Absent
 from rdzv.rescue.worker.saved_step import RankRow, with_all_rows
 from rdzv.rescue.worker.stores.slots import bringing, filing, pressure, remote
 from rdzv.rescue.worker.stores.slots.chooser import Chooser, Holding, Task
+from rdzv.rescue.worker.stores.slots.filler import Start, result_of
 from rdzv.rescue.worker.stores.slots.image import Image
-from rdzv.rescue.worker.stores.slots.keeper import Start, result_of
 from rdzv.rescue.worker.stores.slots.remote import FetchedImage
 from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable, reason
@@ -115,7 +115,7 @@ class Search:
         were_dropped: bool = False,
         may_be_dropped: bool = False,
         patience: Patience | None = None,
-        away: Away | None = None,
+        away: Absent | None = None,
         uses_slots: bool = True,
     ) -> None:
         """`were_dropped`: the last round has given up its snapshots, so none is missed.
@@ -126,7 +126,7 @@ class Search:
         self.is_blind = False  # the owner sets this; see `choice.best_first`
         self._waits = patience is not None
         self._patience = patience or Patience(ranks)
-        self._away = away or Away()
+        self._away = away or Absent()
         self._away_doubt = self._away.doubt_about(Path(training))
         self.newest: Resumed | None = None
         self._files = Files(training, is_local=is_local)

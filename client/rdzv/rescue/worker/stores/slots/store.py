@@ -12,7 +12,7 @@ from rdzv.rescue.storage.places.folder import Folder
 from rdzv.rescue.storage.places.place import within
 from rdzv.rescue.worker import launcher_link, messages
 from rdzv.rescue.worker.stores.gpu import Gpu
-from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.filler import SlotFiller
 from rdzv.rescue.worker.stores.store import FinishedStep, Store, gather_rows
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
@@ -28,7 +28,7 @@ MISSED_STOP = (
 
 
 class SlotStore(Store):
-    """The store that copies. It reads only the small state of a `FinishedStep`, and `keeper` adds the tensors."""
+    """The store that copies. It reads only the small state of a `FinishedStep`, and `filler` adds the tensors."""
 
     is_copying = True
 
@@ -36,69 +36,69 @@ class SlotStore(Store):
         self,
         folder: Folder,
         ranks: Exchange,
-        keeper: SlotKeeper,
+        filler: SlotFiller,
         *,
         wait_for_copy: Callable[[float], object] | None = None,
         fall_back: Callable[[str], None] | None = None,
     ) -> None:
         """`wait_for_copy` takes a limit in seconds. `fall_back` replaces this store if its slots fail; see `allow`."""
-        self._keeper = keeper
-        self._wait_for_copy = wait_for_copy or keeper.wait
+        self._filler = filler
+        self._wait_for_copy = wait_for_copy or filler.wait
         self._fall_back = fall_back
         self._gpu = Gpu()
         self._is_marked = False
         self._is_settled = False  # all hooks after the last update have run
         ranks.keep_to_peers()
         super().__init__(folder, ranks)
-        self.count_step = keeper.voter.times.note_boundary
+        self.count_step = filler.voter.times.note_boundary
         launcher_link.send(messages.Sharded())
 
     @property
     def unsaved_steps(self) -> int:
-        return self._keeper.voter.plan.tickets[0].gap - 1
+        return self._filler.voter.plan.tickets[0].gap - 1
 
     @property
     def has_short_steps(self) -> bool:
-        return self._keeper.has_short_steps
+        return self._filler.has_short_steps
 
     @property
     def is_due(self) -> bool:
-        return self._keeper.is_due
+        return self._filler.is_due
 
     @property
     def may_overlap(self) -> bool:
-        return self._keeper.voter.may_overlap
+        return self._filler.voter.may_overlap
 
     @property
     def quiet_steps(self) -> int:
-        voter = self._keeper.voter
+        voter = self._filler.voter
         return max(0, voter.plan.quiet_until - voter.times.reached - 1)
 
     def allow(self, interval_s: float | None, *, has_fallback: bool) -> None:
-        self._keeper.voter.interval_s = interval_s
-        self._keeper.voter.has_other_store = has_fallback
+        self._filler.voter.interval_s = interval_s
+        self._filler.voter.has_other_store = has_fallback
 
     def needs_next_step(self, *, is_requested: bool) -> bool:
-        voter = self._keeper.voter
+        voter = self._filler.voter
         boundary = voter.times.reached + 1
         if is_requested:
             voter.request(range(boundary, boundary + 1))
         return not voter.plan.skips(boundary)
 
     def reading(self) -> AbstractContextManager[None]:
-        return self._keeper.voter.times.reading()
+        return self._filler.voter.times.reading()
 
     def note_reading(self, seconds: float) -> None:
-        self._keeper.note_reading(seconds)
+        self._filler.note_reading(seconds)
 
     def release_resumed(self) -> None:
-        self._keeper.voter.release_resumed()
+        self._filler.voter.release_resumed()
 
     def skip_step(self, step: int) -> None:
-        self._keeper.skip_step(step)
+        self._filler.skip_step(step)
 
     def note_spoiled(self, is_spoiled: bool) -> None:
-        self._keeper.voter.is_spoiled = is_spoiled
+        self._filler.voter.is_spoiled = is_spoiled
 
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """The agreement travels with the small state, because each collective makes a step wait for the GPU."""
@@ -108,7 +108,7 @@ class SlotStore(Store):
             found.append(gather_rows(self._ranks, read, is_flagged, numbers))
             return found[0].greatest
 
-        self._keeper.before_update(greatest)
+        self._filler.before_update(greatest)
         self._is_marked = False
         self.before_copy()
         return found[0]
@@ -117,26 +117,26 @@ class SlotStore(Store):
         self._is_settled = is_settled
         super().end_update(step)
         if step is not None and is_settled:
-            self._keeper.end_step(step.step, self._reader(step))
+            self._filler.end_step(step.step, self._reader(step))
 
     def skip_update(self) -> None:
         """Most such steps have no vote."""
         self.last = None
-        if self._keeper.voter.is_vote_due:
+        if self._filler.voter.is_vote_due:
             try:
-                self._keeper.before_update()
+                self._filler.before_update()
             except Refused as why:
                 self.give_up(str(why))
 
     def file_last_snapshot(self) -> int | None:
         try:
-            self._keeper.file_now()
+            self._filler.file_now()
         except Refused as why:
             self.give_up(str(why))
-        return self._keeper.whole_step
+        return self._filler.whole_step
 
     def give_up(self, why: str) -> None:
-        voter = self._keeper.voter
+        voter = self._filler.voter
         if self._fall_back is not None and voter.has_other_store and voter.has_failed:
             self._fall_back(why)
             voter.shelf.free()
@@ -144,7 +144,7 @@ class SlotStore(Store):
             super().give_up(why)
 
     def release_weights(self, *, is_update: bool = False) -> None:
-        self._keeper.wait()
+        self._filler.wait()
 
     def save_now(self, *, is_final: bool = False) -> bool:
         """A launcher that leaves writes its slots itself. A later training needs them, so the last step is written."""
@@ -152,8 +152,8 @@ class SlotStore(Store):
             self.name_missed_stop()
             return self.is_armed
         try:
-            is_copied = self._keeper.keep_now(step.step, self._reader(step))
-            is_saved = is_copied and (self._keeper.file_now() if is_final else self._keeper.can_be_filed())
+            is_copied = self._filler.keep_now(step.step, self._reader(step))
+            is_saved = is_copied and (self._filler.file_now() if is_final else self._filler.can_be_filed())
         except Refused as why:
             self.give_up(str(why))
             return False
@@ -180,15 +180,15 @@ class SlotStore(Store):
         self.close()
 
     def close(self) -> None:
-        self._keeper.close()
+        self._filler.close()
         super().close()
 
     def mark(self) -> None:
         self._is_marked = True
-        self._keeper.mark()
+        self._filler.mark()
 
     def name_missed_stop(self) -> None:
-        voter = self._keeper.voter
+        voter = self._filler.voter
         whole = voter.plan.whole
         if (
             stopping.is_prepared()
@@ -208,16 +208,16 @@ class SlotStore(Store):
 
         The ranks may have stopped in different hooks of the script. Their shards must then not form one snapshot.
         """
-        self._keeper.wait()
+        self._filler.wait()
         if (
             (step := self.last) is not None
-            and self._keeper.voter.has_other_store
-            and self._keeper.lags_behind(step.step)
+            and self._filler.voter.has_other_store
+            and self._filler.lags_behind(step.step)
         ):
             with self._gpu.beside_training(step.on_gpu):
                 step.verify()
                 variant = "" if self._is_settled else f"hooks{step.refreshes}"
-                self._keeper.copy_alone(step.step, self._reader(step), variant)
+                self._filler.copy_alone(step.step, self._reader(step), variant)
 
     def _reader(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
         self.before_copy()

@@ -72,7 +72,7 @@ def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_it_arrives(
 
     before_vote(monkeypatch, 4, wait_for_rank)
     monkeypatch.setattr("rdzv.rescue.worker.stores.slots.writes.Writes.state", lambda _: 1)
-    monkeypatch.setattr(LoopRun, "_new_keeper", lambda run, **_: Run._new_keeper(run, LOOP_TICKETS))
+    monkeypatch.setattr(LoopRun, "_new_filler", lambda run, **_: Run._new_filler(run, LOOP_TICKETS))
     monkeypatch.setattr(LoopRun, "take", take_ahead)
     monkeypatch.setattr(LoopRun, "leave", lambda run, **named: (leave(run, **named), has_come.set()))
     job.resume(train, ("backward", 18))

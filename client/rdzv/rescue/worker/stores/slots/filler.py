@@ -66,7 +66,7 @@ class Start:
         return [held.get(name) for name in names] or [self.safe]
 
 
-class SlotKeeper:
+class SlotFiller:
     """Gives a `Voter` a thread for its copies, and a collective for its votes.
 
     All ranks make the same calls, from one thread. Any thread may call `wait`. A method that votes raises Refused on
