@@ -1,5 +1,22 @@
 """The rendezvous daemon.
 
+Each of these imports only those below it:
+
+cli.py            the command `rendezvousd`
+app/              the process: its start and its end
+leader/           which daemon leads, and its term
+http/             the page and the metrics
+rpc/              the gRPC server
+engine/           the actor that owns all jobs
+backends/         where jobs are stored
+config/           the daemon's options
+logging_setup.py  its log
+core/             all decisions about a job, as pure functions
+common/           what the daemon shares with its clients
+v1/               the messages of the protocol
+etcd_pb/          those of etcd
+standard_pb/      those of gRPC's standard services
+
 These words of the source are not in docs/reference/glossary.md:
 
 arbiter     the etcd or the folder that decides which daemon leads

@@ -21,11 +21,15 @@ from rendezvousd.core.scaling import growth
 
 
 class Assigned(Struct, frozen=True):
+    """The desired state of a member: run workers with the ranks of `seat` in `round`."""
+
     round: Round
     seat: Seat
 
 
 class Waiting(Struct, frozen=True):
+    """The desired state of a node without a seat: run no workers, and wait for this `reason`."""
+
     reason: WaitReason
     left_s: float | None  # until the next decision; None: no limit
 
@@ -41,7 +45,8 @@ def active_round_uid(job: Job) -> RoundUid:
 
 
 def link(job: Job) -> bytes:
-    """Return the paths at which the members of the running round meet without a daemon. Empty: some cannot."""
+    """Return the network addresses of group rank 0, at which the launchers of the running round can meet while no
+    daemon answers. Empty: the round has one node, or not all members report `Work.has_link`."""
     round_ = job.running
     if round_ is None or not 1 < len(round_.seats) == job.counts.linked:
         return b""
@@ -54,7 +59,8 @@ def hang_check(job: Job) -> int:
 
 
 def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
-    """Return the desired state of a node. An unknown node waits as a newcomer does."""
+    """Return what the node `uid` must do now: run its seat (`Assigned`), wait (`Waiting`), exit with the job's outcome
+    (`Ending`), or leave the job (`Departure`). An unknown node waits as a newcomer does."""
     if (departure := job.gone.get(uid)) is not None:
         return departure
     node = job.nodes.get(uid)
@@ -77,7 +83,8 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
 
 
 def waits_like_all(job: Job, node: Node) -> bool:
-    """Return whether the desired state of this node is the next decision, if no round runs."""
+    """Return whether this node gets the plain result of `next_decision` while no round runs, so that it can share one
+    rendered reply with other nodes. A node that leaves, is drained, is unfit or sits out does not."""
     is_special = node.leaving or node.drain or node.unfit or node.cooling_until_at is not None
     return job.ending is None and not is_special and node.uid not in job.gone
 
@@ -109,7 +116,8 @@ def _until(reason: WaitReason, due_at: float | None, now: float) -> Waiting:
 
 
 def urgent(job: Job, *, is_large: bool = False) -> object:
-    """Return a value that changes whenever all nodes must be notified at once.
+    """Return a summary of the job for comparison: if it differs between two versions, the engine sends all nodes their
+    desired states at once. It changes, for example, when a round begins or breaks.
 
     Other changes (a countdown, the explanation, a root cause) are sent with the next answer to a heartbeat. In a large
     job, so is the choice of a rescue's writer, for which only that node waits.

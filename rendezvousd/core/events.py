@@ -58,19 +58,23 @@ class NodeRemoved(Struct, frozen=True, kw_only=True):
 
 
 class RestartRequested(Struct, frozen=True, kw_only=True):
+    """An operator asks to break the running round and to start the workers again."""
+
     by: str
     reason: str
     grace_s: float = 0.0  # as in NodeRemoved
 
 
 class CloseRequested(Struct, frozen=True, kw_only=True):
+    """An operator ends the job. With `success`, its nodes exit with 0."""
+
     by: str
     reason: str
     success: bool = False
 
 
 class StacksRequested(Struct, frozen=True):
-    """An operator wants to know what the workers do."""
+    """An operator wants the stacks of the workers, so the daemon begins a hang check."""
 
 
 class OptionsChanged(Struct, frozen=True, kw_only=True):
@@ -86,15 +90,15 @@ class OptionsChanged(Struct, frozen=True, kw_only=True):
 
 
 class StoreFilled(Struct, frozen=True):
-    """The job's own store has got its first key."""
+    """A worker has written the first key to the job's own key-value store."""
 
 
 class StoreFoundEmpty(Struct, frozen=True):
-    """A worker has called the job's own store, whose keys this daemon lacks."""
+    """A worker has called the job's own key-value store, whose content was lost with an earlier daemon."""
 
 
 class TimePassed(Struct, frozen=True):
-    pass
+    """A timer of the job is due. The event changes nothing itself, and only lets `settle` run."""
 
 
 Event: TypeAlias = (

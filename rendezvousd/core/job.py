@@ -94,14 +94,16 @@ class Job(Struct, frozen=True, kw_only=True):
     status: JobStatus = JobStatus()
 
     def counts_of(self, part: Part) -> NodeCounts:
+        """Return the counts of the nodes that have this role or run this service."""
         return self.parts.get(part, _NO_NODES)
 
     def case_of(self, node: Node) -> Standing | None:
-        """Return the standing of the host of this node. None: it is sound."""
+        """Return what the fault ledger holds against the host of `node`: a suspicion, or the verdict that it is bad.
+        None: the host is sound."""
         return self.failures.hosts.case_of(node.key) if self.failures.hosts.cases else None
 
     def with_ending(self, ending: Ending) -> Job:
-        """Return the job with this `ending`, and without the timers and the peer check of a live job."""
+        """Return a copy that has ended with `ending`. Its timers for the next round and its peer check are cleared."""
         return replace(
             self,
             ending=ending,
@@ -118,7 +120,8 @@ class Job(Struct, frozen=True, kw_only=True):
 
     @property
     def agreed(self) -> JobSpec:
-        """The options that all nodes must agree with."""
+        """The options that a joining node must match: those with which the job was submitted, even if an operator has
+        changed `spec` since."""
         return self.spec if self.submitted is None else self.submitted
 
     @property
@@ -130,11 +133,13 @@ class Job(Struct, frozen=True, kw_only=True):
 
     @property
     def is_wholly_silent(self) -> bool:
-        """Whether it has nodes, and all of them are silent members."""
+        """Whether the job has nodes, and each of them is a member that keeps its seat although its lease has
+        expired."""
         return 0 < len(self.nodes) == len(self.failures.silence.nodes)
 
     @property
     def gathering(self) -> bool:
+        """Whether the job waits for its next round: it has not ended, and no round runs."""
         return self.ending is None and self.running is None
 
     @property

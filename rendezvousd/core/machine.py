@@ -58,7 +58,8 @@ DEFAULT_LIMITS = Limits()
 
 
 def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) -> Job:  # noqa: C901  one case each
-    """Return the job after `event`. `now` is in seconds of the daemon's clock."""
+    """Apply one `event` to `job`, then all rules, and return the resulting job. `now` is in seconds of the daemon's
+    clock."""
     before = job
     match event:
         case NodeReported():
@@ -91,7 +92,8 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
 
 
 def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> tuple[Job, bool]:
-    """Return the job after one of many reports that arrive at the same instant, and whether it must still be settled.
+    """Apply one of many reports that arrive at the same instant. Return the job, and whether the caller must still call
+    `settle`.
 
     The rules read only the job, so one `settle` serves all reports that change no more than their own nodes.
     """

@@ -16,7 +16,8 @@ from rendezvousd.core.rescue.pairing import Pairing
 
 
 class HangCheck(Struct, frozen=True, kw_only=True):
-    """The daemon's request to all nodes of a round to find out what their workers do."""
+    """The daemon's request to all members of a round for evidence about their workers, such as stacks, and the replies
+    so far. It decides whether the round hangs."""
 
     number: int = 0  # 0: there was none in this round
     due_at: float | None = None  # when it ends without the missing replies; None: it has ended
@@ -27,7 +28,8 @@ class HangCheck(Struct, frozen=True, kw_only=True):
 
 
 class StopPlan(Struct, frozen=True, kw_only=True):
-    """The agreed stop of a round (see scaling.agreed_stop)."""
+    """The plan to stop all workers of a round at the same call of `should_stop()`, so that they can save their state.
+    See scaling/agreed_stop.py."""
 
     cause: Cause  # why the round breaks when its workers have stopped
     grace_s: float
@@ -36,7 +38,7 @@ class StopPlan(Struct, frozen=True, kw_only=True):
 
 
 class Round(Struct, frozen=True, kw_only=True):
-    """One formed world: its nodes with their ranks, and what is known of its end."""
+    """One generation of a job's workers: a fixed set of nodes with their ranks, and what is known of how it ended."""
 
     uid: InRecord[RoundUid]
     number: InRecord[int]
@@ -68,10 +70,12 @@ class Round(Struct, frozen=True, kw_only=True):
 
     @property
     def master(self) -> Seat:
+        """The seat of group rank 0, whose node serves the bootstrap store."""
         return self.seats[0]
 
     @property
     def members(self) -> tuple[Seat, ...]:
+        """All seats: those of the nodes that train, then those of the services."""
         return self.seats + self.services
 
     @property
@@ -87,7 +91,7 @@ class Round(Struct, frozen=True, kw_only=True):
         return self.index.get(uid, 0) >= len(self.seats)
 
     def trainers_in(self, marks: Map[NodeUid, MembershipEnd]) -> int:
-        """Return how many nodes that train are in `ends` or in `given_up`."""
+        """Return how many of the nodes in `marks` train, and are no services. `marks` is `ends` or `given_up`."""
         return len(marks) - sum(seat.uid in marks for seat in self.services)
 
     @property

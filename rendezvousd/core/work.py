@@ -100,12 +100,14 @@ class Work(Struct, frozen=True, kw_only=True):
 
     @property
     def rescues(self) -> bool:
-        """Whether the node has begun its part in a rescue. While its workers answer, it is armed and busy."""
+        """Whether the node holds or writes the last step of a broken round for `--rescue`, or still asks its workers
+        for it."""
         state = self.rescue_state
         is_answering = state is RescueState.ARMED and bool(self.for_scaling.busy)
         return state in (RescueState.HOLDS, RescueState.WRITES) or is_answering
 
     @property
     def delays_stop(self) -> bool:
-        """Whether the node keeps its workers on purpose after their round has broken."""
+        """Whether the node keeps its workers on purpose after their round has broken, because one is busy or rescues
+        its step."""
         return bool(self.for_scaling.busy) or self.rescues

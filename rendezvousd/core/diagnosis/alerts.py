@@ -39,12 +39,13 @@ _UNMEASURED = RoundVitals()
 
 
 def add(job: Job, kind: str, text: str) -> Job:
-    """Return the job with an alert of the daemon about its last round."""
+    """Raise an alert of this `kind` with this `text` about the job's last round. All nodes print it, and it becomes an
+    event of the history."""
     return _with(job, Alert(kind, text, job.watermark.round))
 
 
 def adopt(job: Job, reported: Iterable[Alert]) -> Job:
-    """Return the job with the alerts that a node has raised.
+    """Add the alerts that a node has `reported` to those of the job, at most NAMES_MAX of each kind in a round.
 
     Rule "Alert": Each alert of a node or of the daemon becomes one event, and all nodes but planned spares print it
     once. Of the nodes' alerts, three of each kind count in a round.
@@ -65,17 +66,18 @@ def _with(job: Job, alert: Alert) -> Job:
 
 
 def end(job: Job, kind: str) -> Job:
-    """Return the job in which the last alert of this kind no longer applies."""
+    """Mark the last alert of this `kind` as over, so that the job's status no longer shows it."""
     return remember(job, over=job.diagnosis.over | {kind})
 
 
 def renew(job: Job, kind: str) -> Job:
-    """Return the job in which the last alert of this kind applies again."""
+    """Mark the last alert of this `kind` as current again after `end`, without raising a new one."""
     return remember(job, over=job.diagnosis.over - {kind})
 
 
 def standing(job: Job) -> list[Alert]:
-    """Return the last alert of each kind, if it still applies."""
+    """Return the alerts that are current: the last one of each kind, unless it was ended or is about a round that is
+    over."""
     running = job.running.number if job.running is not None else None
     last = {it.kind: it for it in job.diagnosis.alerts if it.kind not in job.diagnosis.over}
     rounds = dict.fromkeys(_OF_RUNNING_ROUND, running) | {NETWORK: job.watermark.round}
@@ -83,33 +85,36 @@ def standing(job: Job) -> list[Alert]:
 
 
 def to_print(job: Job) -> list[Alert]:
-    """Return the alerts for the nodes. A node may see no desired state between two rounds."""
+    """Return the alerts that nodes must print: those of the last two rounds, because a node may miss the desired state
+    between two rounds. Alerts about a silence or a stall that is over are left out."""
     recent = (alert for alert in job.diagnosis.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
     # A node that returns or joins must not report a silence or a stall that is over.
     return [alert for alert in recent if alert.kind not in (SILENCE, STALL, WAIT) or alert in standing(job)]
 
 
 def remember(job: Job, **changes: object) -> Job:
-    """Return the job with these fields of its JobDiagnosis."""
+    """Set the fields `changes` in `job.diagnosis`, which lasts for all rounds."""
     return replace(job, diagnosis=replace(job.diagnosis, **changes))
 
 
 def of_round(job: Job) -> RoundVitals:
-    """Return what was measured in the last round."""
+    """Return the measurements of the job's last round, such as its slow ranks and its stalls. They are empty at the
+    beginning of each round."""
     return job.diagnosis.of_round if job.diagnosis.round == job.watermark.round else _UNMEASURED
 
 
 def measured(job: Job, **changes: object) -> Job:
-    """Return the job with these fields of its RoundVitals."""
+    """Set the fields `changes` in the measurements of the job's last round, which `of_round` returns."""
     return remember(job, round=job.watermark.round, of_round=replace(of_round(job), **changes))
 
 
 def seat_of(round_: Round, rank: int) -> Seat:
+    """Return the seat of the node that runs the worker with this global `rank`."""
     return round_.seats[bisect_right(round_.seats, rank, key=lambda seat: seat.first_rank) - 1]
 
 
 def named(round_: Round, ranks: Iterable[int]) -> str:
-    """Return "rank 1 on a", or "ranks 1, 2, 3 and 5 more on a, b"."""
+    """Name these `ranks` with their nodes for people: "rank 1 on a", or "ranks 1, 2, 3 and 5 more on a, b"."""
     ranks = sorted(ranks)
     nodes = list(dict.fromkeys(seat_of(round_, it).name for it in ranks))
     return f"rank{'s' * (len(ranks) > 1)} {listed([str(it) for it in ranks])} on {listed(nodes)}"

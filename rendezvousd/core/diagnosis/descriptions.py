@@ -18,7 +18,8 @@ ABSENT = "none"
 
 
 def compare(job: Job, members: Sequence[Node]) -> Job:
-    """Return the job whose round has just been sealed with these members, by group rank.
+    """Compare the descriptions of the `members` of a new round, such as their versions and variables, and raise an
+    alert that names the nodes that differ from the majority.
 
     Rule "Nodes differ": If members have different descriptions, one alert names those that differ from the majority,
     and what differs. It is repeated only if its text changes. No node is refused.

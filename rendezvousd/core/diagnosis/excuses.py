@@ -20,7 +20,8 @@ AHEAD_CHECKS = 2
 
 
 class AwaitedWorker(Struct, frozen=True):
-    """Where the last check has found a worker that others may wait for."""
+    """What the last hang check found of a worker in a long phase, such as an evaluation, that the other workers may be
+    waiting for. The next check compares it to see whether that worker advances."""
 
     at: float
     steps: int
@@ -33,7 +34,8 @@ class AwaitedWorker(Struct, frozen=True):
 def of_this_wait(
     workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
 ) -> Mapping[int, AwaitedWorker]:
-    """Return what the last check has found, unless all workers have made progress since."""
+    """Return the entries of `before`, the last hang check's findings by rank, that were made during the present lack of
+    progress. Older ones belong to an earlier wait."""
     idle_s = max((it.idle_s for it in workers if it.idle_s >= it.limit_s > 0), default=0.0)
     return {rank: it for rank, it in before.items() if it.at > now - idle_s}
 
@@ -41,7 +43,8 @@ def of_this_wait(
 def with_missing(
     workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
 ) -> list[WorkerEvidence]:
-    """Return the workers, with the last evidence of those that had work and whose node has not replied in time.
+    """Return `workers`, but for a worker whose node has not replied to this hang check, use its evidence from the check
+    `before` if that showed it working.
 
     A long pause has many checks, and a node that writes a checkpoint may be late for one.
     """
@@ -58,7 +61,8 @@ def with_missing(
 def remember(
     workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], now: float
 ) -> Map[int, AwaitedWorker]:
-    """Return the workers that others may wait for, by rank."""
+    """Return by rank the present step, collectives and stack of each worker that others may wait for, for the next hang
+    check. Each entry counts the checks in a row that have found its worker at a later step."""
     found = {}
     for it in workers:
         if it.is_awaited:
@@ -71,7 +75,9 @@ def remember(
 def excuse_s(
     workers: Sequence[WorkerEvidence], before: Mapping[int, AwaitedWorker], seen: Mapping[int, AwaitedWorker]
 ) -> float | None:
-    """Return how much longer the other workers may wait, in seconds. None: no worker explains their wait."""
+    """Return for how many more seconds a round without progress is no hang, because one of `workers` is busy in a long
+    phase and has not reached its own limit. None: no worker explains the wait. `before` and `seen`: the results of
+    `remember` for the last check and for this one."""
     left_s = [
         it.limit_s - it.idle_s if it.limit_s else float("inf")
         for it in workers

@@ -38,7 +38,8 @@ class Culprit(Struct, frozen=True):
 
 
 def is_complete(workers: Sequence[WorkerEvidence]) -> bool:
-    """Return whether it is known of each worker whether it waits. Otherwise another look may show more."""
+    """Return whether the evidence shows for each worker whether it waits in a collective. Otherwise a second hang check
+    may show more."""
     if _are_on_gpus(workers):
         return all(it.answers or it.waits_for == GIL for it in workers)
     return all(it.is_known for it in workers)
@@ -83,7 +84,8 @@ def _process_state(workers: Sequence[WorkerEvidence]) -> Culprit | None:
 
 
 def _missing_collective(workers: Sequence[WorkerEvidence]) -> Culprit | None:
-    """Name the workers that are behind in a process group and wait for no other worker."""
+    """Blame the workers that have called fewer collectives of a process group than their peers, and wait in none. None:
+    there are no such workers."""
     behind: dict[int, WorkerEvidence] = {}
     missing = ""
     for group, calls in _by_group(workers).items():
@@ -101,8 +103,8 @@ def _missing_collective(workers: Sequence[WorkerEvidence]) -> Culprit | None:
 
 
 def _outside_collectives(workers: Sequence[WorkerEvidence]) -> Culprit | None:
-    """Name the workers that do something else while others wait in a collective. If all others wait, a worker that does
-    not answer is the reason."""
+    """Blame the workers that do something else while others wait in a collective. If all that answer wait, blame the
+    few that do not answer. None: this evidence singles out no worker."""
     if not any(it.waits for it in workers):
         return None
     if found := tuple(it for it in workers if it.is_known and not it.waits):
@@ -114,7 +116,8 @@ def _outside_collectives(workers: Sequence[WorkerEvidence]) -> Culprit | None:
 
 
 def _different_collectives(workers: Sequence[WorkerEvidence]) -> Culprit | None:
-    """Name the workers that wait in another collective than most of their group. If there is no majority, name all."""
+    """Blame the workers that wait in another collective than most of their process group, or all of them if there is no
+    majority. None: all wait in the same one."""
     for calls in _by_group(workers).values():
         number = max(it.number for it in calls.values())
         ranks = defaultdict(list)
@@ -132,7 +135,8 @@ def _different_collectives(workers: Sequence[WorkerEvidence]) -> Culprit | None:
 
 
 def _other_place(workers: Sequence[WorkerEvidence]) -> Culprit | None:
-    """Name the workers with the rarest stack."""
+    """Blame the workers with the rarest stack, unless they wait in a collective or another stack is as rare. None: the
+    stacks single out no worker."""
     places = defaultdict(list)
     for it in workers:
         if it.stack:

@@ -32,7 +32,8 @@ PATIENCE = 3
 
 
 def apply(job: Job, node: Node, worker_group: WorkerGroupStatus, now: float) -> Job:
-    """Return the job after what this member reports of workers that may hang."""
+    """Handle the hang evidence in a member's `worker_group`: count it as a reply to the open hang check, or begin a
+    check if the member suspects a hang."""
     round_, hang = job.running, worker_group.hang
     if round_ is None or hang is None:
         return job
@@ -48,7 +49,8 @@ def apply(job: Job, node: Node, worker_group: WorkerGroupStatus, now: float) -> 
 
 
 def request(job: Job, now: float) -> Job:
-    """Return the job after an operator has asked what the workers do. The check breaks no round without a hang."""
+    """Begin a hang check of the running round, which asks all members for the stacks of their workers, unless one is
+    open. It breaks no round without a hang."""
     round_ = job.running
     if round_ is None or round_.hang_check.due_at is not None:
         return job
@@ -57,7 +59,8 @@ def request(job: Job, now: float) -> Job:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when a check ends or begins. None: there is none."""
+    """Return when the open hang check stops waiting for replies, or else when the next one begins. None: none is open
+    or planned."""
     if job.running is None:
         return None
     check = job.running.hang_check
@@ -65,13 +68,17 @@ def due_at(job: Job) -> float | None:
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after a check has ended, or the next one has begun, if it is time.
+    """End the open hang check once all members have replied or its time is over, which may break the round. Begin a
+    planned check when it is due.
 
     Rule "Hang": If a worker makes no progress for longer than its limit, all nodes are asked what their workers do.
     Unless they wait for a worker in a phase or with work, the round breaks after the replies, or after 3 s, and uses a
     restart.
     Why: In a hang all ranks have the same step, and only all of them together show which one is the reason.
     Checked in tests/daemon/unit/core/diagnosis/test_hangs.py.
+
+    For example, rank 2 is stuck in its data loader, and the other ranks wait in an all-reduce. The round breaks with
+    rank 2 as its cause.
     """
     round_ = job.running
     if round_ is None or (at := due_at(job)) is None:
@@ -90,7 +97,8 @@ def settle(job: Job, now: float) -> Job:
 
 
 def _end(job: Job, round_: Round, now: float) -> Job:
-    """End the check: break the round, or check again later."""
+    """Evaluate the replies to a hang check. If workers are beyond their limit without an excuse, break the round and
+    blame the culprit. Otherwise plan another check."""
     check = round_.hang_check
     found = evidence(job, round_)
     workers = [worker for worker, _ in found.values()]
@@ -121,7 +129,8 @@ def _end(job: Job, round_: Round, now: float) -> Job:
 
 
 def _excused(check: HangCheck, workers: list[WorkerEvidence], now: float) -> HangCheck | None:
-    """Return the next check if the workers without progress may be waiting for one in a long phase."""
+    """Return a later hang check if the workers without progress may only be waiting for one that is busy in a long
+    phase. None: nothing excuses them."""
     before = excuses.of_this_wait(workers, check.awaited, now)
     workers = excuses.with_missing(workers, before, now)
     seen = excuses.remember(workers, before, now)
@@ -133,14 +142,15 @@ def _excused(check: HangCheck, workers: list[WorkerEvidence], now: float) -> Han
 
 
 def _hangs(job: Job, round_: Round) -> dict[NodeUid, Hang]:
-    """Return what the members report of workers that may hang."""
+    """Return by node uid the hang evidence that the members of `round_` have last reported."""
     nodes = [node for seat in round_.seats if (node := job.nodes.get(seat.uid)) is not None]
     groups = {node.uid: node.worker_group for node in nodes if node.worker_group is not None}
     return {uid: it.hang for uid, it in groups.items() if it.hang is not None and it.round_uid == round_.uid}
 
 
 def evidence(job: Job, round_: Round) -> dict[int, tuple[WorkerEvidence, Seat]]:
-    """Return what is known of each worker, and the seat of its node, by rank."""
+    """Return by rank each worker's evidence from the last hang check, and the seat of its node. A worker whose node has
+    not replied gets empty evidence, and nodes that have ended are left out."""
     found, hangs = {}, _hangs(job, round_)
     for seat in round_.seats:
         if seat.uid in round_.ends:
@@ -155,8 +165,9 @@ def evidence(job: Job, round_: Round) -> dict[int, tuple[WorkerEvidence, Seat]]:
 
 
 def hung(culprit: Culprit, seats: dict[int, Seat], lasted: str, now: float) -> Cause:
-    """Return the cause of the break. It has a node and a failure if a single worker is the reason. `lasted`: how the
-    hang has shown itself."""
+    """Return the `Cause` for a round that breaks because `culprit` hangs. It names a node and a failure only if a
+    single worker is to blame. `seats`: by rank. `lasted`: how the hang has shown itself, such as "no progress for 120
+    s"."""
     if not culprit.workers:
         return Cause(kind=CauseKind.WORKER_HUNG, at=now, text=f"{lasted}: {culprit.why}")
     named = [f"rank {it.rank} on {seats[it.rank].name}" for it in culprit.workers[:NAMES_MAX]]

@@ -26,6 +26,8 @@ _PAIRED = ("send", "recv")  # their ranks are at different lines by design
 
 
 class CallSite(Struct, frozen=True):
+    """Where a worker is: in which collective or function, and at which line of the user's code."""
+
     call: str  # the collective, or else the function; empty: unknown
     line: str  # in the user's own code, as "train.py:31"; empty: unknown
     is_in_step: bool  # in the forward or backward pass of DDP or FSDP
@@ -33,7 +35,8 @@ class CallSite(Struct, frozen=True):
 
 
 def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
-    """Return the places of these workers, the rarest first, and a cure if they show one. Empty: none is known."""
+    """Return for people in which call and at which line each rank is, the rarest first, with advice if that shows a
+    usual mistake. Empty: the stacks show nothing."""
     groups = _by_place(workers)
     if not any(place.line for place in groups) and len({place.call for place in groups} - {""}) < 2:
         return ""
@@ -46,13 +49,15 @@ def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
 
 
 def differ(workers: Sequence[WorkerEvidence]) -> bool:
-    """Return whether workers are known to wait at different places."""
+    """Return whether the stacks show that workers wait in different collectives, or at different lines of the user's
+    code."""
     calls = {(place.call, place.line) for place in _by_place(workers) if place.waits and place.call and place.line}
     return len(calls) > 1
 
 
 def show_different_calls(workers: Sequence[WorkerEvidence]) -> bool:
-    """Return whether the places show that workers have called different collectives."""
+    """Return whether the stacks prove that workers have called different collectives, and do not merely wait for the
+    same one at different lines."""
     return differ(workers) and not _wait_for_same_call(workers)
 
 
@@ -73,7 +78,8 @@ def _pending(worker: WorkerEvidence) -> set[tuple[str, str]]:
 
 
 def _by_place(workers: Sequence[WorkerEvidence]) -> dict[CallSite, list[int]]:
-    """Return the ranks at each known place, the rarest first."""
+    """Group the ranks of `workers` by the call and the line at which they are, the smallest group first. Workers
+    without evidence are left out."""
     groups = defaultdict(list)
     for worker in sorted(workers, key=lambda worker: worker.rank):
         if worker.stack or worker.waits:
@@ -113,7 +119,8 @@ def _text(place: CallSite, ranks: list[int]) -> str:
 
 
 def _cure(groups: dict[CallSite, list[int]]) -> str:
-    """Return one sentence about the usual mistake that the places of all ranks show. Empty: they show none."""
+    """Return advice if the call sites of all ranks show a usual mistake, such as uneven numbers of batches or a
+    collective that only one rank calls. Empty: they show none."""
     if absent := [ranks for place, ranks in groups.items() if not place.waits]:
         return RANK_0 if absent == [[0]] and len(groups) > 1 else ""
     if len(groups) != 2 or not all(place.call for place in groups):
@@ -130,12 +137,15 @@ def _cure(groups: dict[CallSite, list[int]]) -> str:
 
 
 def _beside_step(place: CallSite, ranks: list[int]) -> str:
-    """Return the cure if these ranks wait outside of a step, and all others in one. Scripts single out only rank 0."""
+    """Return the advice for a hang in which `ranks` wait at `place` outside a training step, and all others inside one.
+    If that is only rank 0, it probably calls an extra collective. Otherwise the ranks probably have different numbers
+    of batches."""
     if not place.line:
         return ""
     return _only(place, 0) if ranks == [0] else BATCHES
 
 
 def _only(place: CallSite, rank: int) -> str:
-    """Any collective but a gather also ends steps and epochs."""
+    """Return the advice for a hang in which only `rank` waits in the collective at `place`. A gather is surely an extra
+    call. Any other collective also ends steps and epochs, so the rank may have another number of batches."""
     return (ONE_RANK if "gather" in place.call else EITHER).format(rank=rank)

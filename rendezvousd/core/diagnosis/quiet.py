@@ -20,7 +20,8 @@ _STATES = {STOPPED: ", stopped by a signal", UNINTERRUPTIBLE: ", in uninterrupti
 
 
 def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
-    """Return the job after this member has reported another silence, or its end.
+    """Record that the workers of `node` have long been without a first step, or have not exited after their last one.
+    The next hang check then ends with an alert. If `quiet` is None, that is over, and the alert ends.
 
     Rule "Quiet": If workers make no first step, or do not exit after their peers, an alert says where all of them are,
     the odd ones first. It is repeated at growing intervals, and breaks no round.
@@ -38,7 +39,8 @@ def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
 
 
 def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> Job:
-    """Return the job after a hang check has found these workers, with the alert that has waited for it."""
+    """After a hang check, raise the pending alert about workers that make no first step or do not exit, with where each
+    of `workers` is. Nothing changes if no such alert is pending."""
     known = alerts.of_round(job)
     if not known.wants_places or (quiet := known.quiet) is None:
         return job
@@ -58,12 +60,13 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> J
 
 
 def is_beyond_restart(workers: Sequence[WorkerEvidence]) -> bool:
-    """Return whether a worker waits for something that a restart would not bring."""
+    """Return whether a worker waits for something that a restart would not bring, such as input from the terminal."""
     return any(worker.waits_for in BEYOND_RESTART for worker in workers)
 
 
 def self_test_advice(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
-    """Return the end of an alert about workers without a step, if all of them wait in their first collective."""
+    """Return the advice to run `rdzvrun --self-test`, as the end of an alert, if all workers wait at the same place in
+    their first collective. Otherwise return an empty text."""
     all_wait = len(workers) == round_.world_size > 1 and all(it.waits or it.waits_for == PEERS for it in workers)
     is_first = all(call.number <= 1 for worker in workers for call in worker.collectives)
     if all_wait and is_first and len({worker.place for worker in workers}) == 1:
@@ -72,7 +75,8 @@ def self_test_advice(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
 
 
 def places(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
-    """Return where these workers are, grouped by their lines, the odd ones first."""
+    """Return for people at which lines of code `workers` are, such as "rank 1 on a at train.py:31". Ranks at one place
+    are named together, and the odd ones come first."""
     at_line = defaultdict(list)
     for worker in workers:
         at_line[worker.place].append(worker)

@@ -9,20 +9,22 @@ from msgspec import Struct
 
 
 class Ring(Struct, frozen=True):
-    """The members of a round that answer checks, in the order of their ranks."""
+    """The members of a round in a circle by rank. Each tests the workers' network path to a few others in it when the
+    round begins."""
 
     paths: tuple[bytes, ...] = ()  # as in NodeReport
     index: Map[str, int] = Map()  # by node uid
 
 
 def ring_of(members: Sequence[tuple[str, bytes]]) -> Ring:
-    """Return the ring of these members, each with its uid and its paths."""
+    """Build the `Ring` of a new round from the uid and the network addresses (`paths`) of each member, by group rank.
+    Members without addresses are left out."""
     able = [it for it in members if it[1]]
     return Ring(tuple(paths for _, paths in able), Map({uid: at for at, (uid, _) in enumerate(able)}))
 
 
 def neighbours(ring: Ring, uid: str) -> list[bytes]:
-    """Return the paths that this member must check.
+    """Return the network addresses of the members to which the member `uid` must test its connection.
 
     Rule "Neighbours": Each member checks the workers' path to the members before and after it, and to those opposite
     in the ring of all. These are at most four, and each of them checks this member too.

@@ -19,7 +19,7 @@ SIDES_MAX = 3  # services that one cause describes
 
 
 def note_exit(job: Job, uid: NodeUid) -> Job:
-    """Return the job with a line for all nodes, after this service has exited with 0."""
+    """Raise an alert that the service on the node `uid` has exited with code 0, and that the round goes on."""
     if job.running is None or uid in job.running.ends:
         return job
     return alerts.add(job, SERVICE_ENDED, f"{named(job.running.seat_of(uid))} exited with code 0; the round goes on")
@@ -39,7 +39,8 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
 
 
 def _side(job: Job, round_: Round, seat: Seat) -> str:
-    """Return what a service adds to the cause of the round. Empty: nothing."""
+    """Return what the service in `seat` adds to the text of the round's root cause: whether it was ready or had exited,
+    and what it had printed. Empty: nothing."""
     cause, state = round_.causes[0], readiness.state_of(job, round_, seat)
     printed = state.errors or ("" if state.is_ready else state.last_line)
     if cause.uid == seat.uid:

@@ -25,12 +25,15 @@ NAMED_AFTER, SWAPPED_AFTER = 2, 3  # windows in a row
 
 
 def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...], now: float) -> Job:
-    """Return the job after this member has measured another window.
+    """Store the `speeds` that a member has measured for its workers in one window of time. Once all members have
+    reported one, compare them, and raise an alert about ranks that stay slow.
 
     Rule "Slow rank": A worker is named if, in two windows in a row, it works or waits for data a quarter of the time
     longer than the median, or if its GPU is slow in a fixed probe. If all wait that long for data, none is named.
     Why: Collectives make the steps of all workers equally long.
     Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
+
+    For example, rank 6 computes 90 % of the time and the median is 60 %. After two such windows, an alert names rank 6.
     """
     if node.uid in alerts.of_round(job).speeds:  # another node measures nothing
         job = _compare(job, round_, now)
@@ -75,7 +78,8 @@ def _in_a_row(before: Map[int, int], ranks: Iterable[int]) -> Map[int, int]:
 
 
 def _slow_probes(speeds: Sequence[RankSpeed]) -> dict[int, float]:
-    """Return by rank how many times longer a slow device takes than the median of its model."""
+    """Return the ranks whose GPU or CPU is slow in the fixed probe, each with its time as a multiple of the median of
+    its model."""
     probed, times = [it for it in speeds if it.probe_ns], defaultdict(list)
     for it in probed:
         times[it.device].append(it.probe_ns)
@@ -85,7 +89,8 @@ def _slow_probes(speeds: Sequence[RankSpeed]) -> dict[int, float]:
 
 
 def _swap(job: Job, uid: NodeUid, now: float) -> Job:
-    """Return the job that wants to replace this slow member, if it can.
+    """Enter the slow member `uid` in the fault ledger. If its training can be rescued and a spare is ready, request a
+    stop in which the spare takes its seat.
 
     Rule "Swap": If a node's probe is slow in three windows in a row, its training can be rescued, and a spare is ready,
     the workers stop between two steps and the spare takes its seat. This uses no restart.

@@ -16,7 +16,8 @@ from rendezvousd.core.round import Round
 
 
 def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -> Job:
-    """Return the job after this member has reported a stall, or its end.
+    """Record that the workers of `node` show no step, output or collective (`stall`), or that this is over (None). Once
+    all members report a stall, the next hang check ends with an alert.
 
     Rule "Idle job": If all members report a stall, one alert says where the workers are, and another one when the job
     goes on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
@@ -46,7 +47,8 @@ def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -
 
 
 def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence], now: float) -> Job:
-    """Return the job after a hang check has found these workers, with the alert that has waited for it."""
+    """After a hang check, raise the pending alert that the whole job stalls, with where each of `workers` is. No alert
+    comes if a worker is in a debugger, or a long pause has been reported already."""
     known = alerts.of_round(job)
     if known.stall_state is not StallState.FOUND:
         return job

@@ -21,7 +21,8 @@ class Repair(Struct, frozen=True):
 
 
 class StallState(enum.Enum):
-    """What has come of the present stall of a round."""
+    """How far the daemon is with the alert about a round in which nothing happens: no stall, found and waiting for
+    stacks, alerted, or excused."""
 
     NONE = enum.auto()
     FOUND = enum.auto()  # the next hang check ends with its alert
@@ -30,7 +31,8 @@ class StallState(enum.Enum):
 
 
 class RoundVitals(Struct, frozen=True, kw_only=True):
-    """Of one round. The maps with measurements are by node uid, and are emptied by each comparison."""
+    """What the daemon has measured in one round: slow ranks, checksums of replicas, and stalls. The maps with
+    measurements are by node uid, and are emptied by each comparison."""
 
     quiet: Quiet | None = None  # the longest silence that a node has reported
     quiet_node: str = ""  # its uid
@@ -51,7 +53,8 @@ class RoundVitals(Struct, frozen=True, kw_only=True):
 
 
 class Retry(Struct, frozen=True, kw_only=True):
-    """The last step whose update was refused."""
+    """The last training step whose update the workers refused because its gradients were not finite, and how often the
+    job has tried it."""
 
     round: int
     step: int
@@ -63,11 +66,13 @@ class Retry(Struct, frozen=True, kw_only=True):
     is_left: bool = False  # to the script, because a worker has got such gradients again
 
     def may_be(self, step: int) -> bool:
-        """Return whether a fault in this step may be the same one. A check after unsaved steps names their last one."""
+        """Return whether gradients that are not finite in `step` may be the same fault as that of this retry. An
+        earlier step may be, because a check after unsaved steps names only their last one."""
         return step == self.step or (step < self.step and self.is_left and not self.origins)
 
     def replaces(self, host: HostKey) -> bool:
-        """Return whether a spare makes the next attempt in the place of this host."""
+        """Return whether a spare makes the next attempt at this step instead of `host`, because that host has produced
+        bad gradients in it twice."""
         return self.attempts > 1 and not self.is_passed and self.suspect == host
 
 

@@ -32,6 +32,9 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
     they are named only if they are at the same place. The same holds for workers outside of any collective after a
     timeout of gloo or of `init_process_group`. If all ranks have entered the collective, stacks cannot show the cause,
     because each rank waits wherever it next reads a result from its GPU.
+
+    For example, ranks 0 to 2 time out in an all-reduce while rank 3 still reads a file. The root cause is a hang of
+    rank 3.
     """
     failure = round_.causes[0].failure
     if failure is None or not failure.likely_secondary or job.failures.peer_check.round_uid == round_.uid:
@@ -64,7 +67,8 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
 
 
 def _with_victims(workers: list[WorkerEvidence], round_: Round) -> list[WorkerEvidence]:
-    """Add the tracebacks of the nodes whose workers have all ended before those nodes knew of the timeout."""
+    """Add evidence to `workers` for ranks that have already died of the timeout, taken from the tracebacks in
+    `round_.causes`. Their nodes could report no stacks."""
     known = {worker.rank: worker for worker in workers}
     for failure in (cause.failure for cause in round_.causes):
         if failure is not None and failure.rank not in known and (stack := raised_in(failure.text)):
@@ -73,7 +77,8 @@ def _with_victims(workers: list[WorkerEvidence], round_: Round) -> list[WorkerEv
 
 
 def _by_lines(workers: list[WorkerEvidence]) -> Culprit:
-    """Name the workers without a pending collective. With NCCL, torch prints this on each rank."""
+    """After a timeout of NCCL, blame the workers that had no pending collective, by the line that torch prints on each
+    rank."""
     waiting = sum(it.waits for it in workers)
     absent = tuple(it for it in workers if not it.waits)
     # Without a line of its own, a worker may only have had no time to print one.
@@ -85,8 +90,8 @@ def _by_lines(workers: list[WorkerEvidence]) -> Culprit:
 
 
 def _by_stacks(workers: list[WorkerEvidence]) -> Culprit:
-    """Name the workers that still run, outside of any collective. Workers at different places may include a victim
-    that handles its exception, so then none is named."""
+    """After a timeout of gloo or of the store, blame the workers whose stacks are outside any collective. If they are
+    at different places, one may be a victim that handles its exception, so none is blamed."""
     absent = tuple(it for it in workers if not it.waits)
     is_clear = len(absent) == 1 or all(it.place and it.place == absent[0].place for it in absent)
     return Culprit(absent if is_clear else (), "others waited in a collective")

@@ -14,7 +14,8 @@ _NOTHING = Work()
 
 
 def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
-    """Return the job after this node's report. `before`: what it had reported."""
+    """Give the new alerts and measurements in `node.work` to the rules that evaluate them, such as those for stalls and
+    slow ranks. `before`: the node's previous work."""
     work, before = node.work or _NOTHING, before or _NOTHING
     if work.for_diagnosis.alerts:
         raised = [it for it in work.for_diagnosis.alerts if it not in before.for_diagnosis.alerts]

@@ -32,26 +32,29 @@ FADED = "it has trained well since its faults"
 
 
 def shortened(text: str) -> str:
-    """Return the text of a fault as the ledger keeps it."""
+    """Return `text` on one line and cut to TEXT_BYTES, as the fault ledger keeps it."""
     data = one_line(text[: TEXT_BYTES + 1]).encode()
     return data.decode() if len(data) <= TEXT_BYTES else data[:TEXT_BYTES].decode(errors="ignore") + "..."
 
 
 def add(job: Job, host: HostKey, kind: FaultKind, text: str, now: float) -> Job:
-    """Return the job after a detector has measured a fault of this host."""
+    """Append a fault of this `kind` to the ledger of `host`, such as a failed health check or a slow probe, and
+    evaluate all hosts again."""
     fault = Fault(host=host, kind=kind, round=job.watermark.round, text=shortened(text))
     return review(job, job.failures.hosts.aged(now).append(fault), now)
 
 
 def withdraw(job: Job, faults: list[Fault], why: str, now: float) -> Job:
-    """Return the job without these faults, which no longer apply."""
+    """Remove `faults` from the ledger, because they no longer apply, and evaluate all hosts again. The alert that
+    clears a host gives `why` as the reason."""
     return (
         review(job, job.failures.hosts.without(faults), now, {fault.host: why for fault in faults}) if faults else job
     )
 
 
 def review(job: Job, ledger: FaultLedger, now: float, refuted: Mapping[HostKey, str] | None = None) -> Job:
-    """Return the job with this ledger, its standings, and an alert for each change. `refuted`: why hosts are sound."""
+    """Make `ledger` the job's fault ledger, and derive from it which hosts are suspected or bad. Raise an alert for
+    each host that is newly suspected, confirmed or cleared. `refuted`: by host, why it is sound after all."""
     ledger = _evaluated(job, ledger, now)
     cleared = list(ledger.cleared)
     for old in job.failures.hosts.cases:
@@ -75,12 +78,13 @@ def review(job: Job, ledger: FaultLedger, now: float, refuted: Mapping[HostKey, 
 
 
 def has_room(job: Job, *hosts: HostKey) -> bool:
-    """Return whether the limit on verdicts allows one for each of these hosts."""
+    """Return whether all `hosts` could be declared bad without exceeding the job's limit on bad hosts."""
     return len({*hosts, *(case.fault.host for case in job.failures.hosts.cases if _is_limited(case))}) <= _limit(job)
 
 
 def _limit(job: Job) -> int:
-    """A wrong rule or check must not wear down a cluster."""
+    """Return how many hosts the job may declare bad at a time: a tenth of its nodes, from VERDICTS_MIN to CASES_MAX. A
+    wrong rule or check must not wear down a cluster."""
     return min(max(VERDICTS_MIN, job.spec.wanted_nodes // NODES_PER_VERDICT), CASES_MAX)
 
 
@@ -95,7 +99,8 @@ def _is_news(old: Standing | None, new: Standing) -> bool:
 
 
 def _evaluated(job: Job, ledger: FaultLedger, now: float) -> FaultLedger:
-    """Return the ledger with the standings at this instant. Hosts beyond the limit on verdicts stay suspects."""
+    """Age the faults of `ledger` to `now`, drop those that are too old, and derive `cases`: the hosts that are
+    suspected or bad. Hosts beyond the limit on bad hosts stay suspects."""
     ledger = ledger.aged(now)
     ledger = replace(ledger, faults=tuple(filter(is_in_window, ledger.faults)))
     found = [case for record in ledger.by_host().values() if (case := standing(record)) is not None]
@@ -117,7 +122,8 @@ def _evaluated(job: Job, ledger: FaultLedger, now: float) -> FaultLedger:
 
 
 def adopt(job: Job, kept: FaultLedger, number: int, now: float) -> Job:
-    """Return the job with the ledger that a node has kept of the rounds up to this one. Its standings are no news."""
+    """Merge the fault ledger `kept`, which a node has returned from an earlier daemon and which covers the rounds up to
+    `number`, with the job's later faults. It raises no alert, because that daemon has."""
     known = {(fault.host.name, fault.round) for fault in kept.faults}
     faults = list(replace(kept, at=job.began_at).aged(now).faults)
     faults += (
@@ -130,12 +136,13 @@ def adopt(job: Job, kept: FaultLedger, number: int, now: float) -> Job:
 
 
 def is_named(host: HostKey, node: Node) -> bool:
-    """Return whether this record has the node's name, and no other machine."""
+    """Return whether the ledger's key `host` refers to `node`: it has the node's name, and the same machine or an
+    unknown one."""
     return host.name == node.name and host.machine in ("", node.machine)
 
 
 def inherit(job: Job, node: Node, now: float) -> Job:
-    """Return the job in which this node has the records of the earlier launchers on its host.
+    """File the faults of earlier launchers on the same machine under the key of `node`.
 
     A scheduler gives a bad host back, in a pod with another name. So a new launcher inherits the record of its machine,
     unless the earlier one still lives, or both were alive at its last fault. A name on another machine inherits none.
@@ -165,7 +172,8 @@ def _is_heir(job: Job, node: Node, last: Fault) -> bool:
 
 
 def with_pause(job: Job, node: Node, now: float) -> Node:
-    """Return a new node that sits out the rest of its host's pause."""
+    """Return a newly admitted `node` with `cooling_until_at` set, if its host still has to sit out for a recent
+    fault."""
     for fault in job.failures.hosts.of(node.key):
         until_at = job.failures.hosts.at - fault.age_s + pause_s(job.spec.timing, fault.pause - 1)
         if fault.pause and now < until_at:
@@ -174,7 +182,7 @@ def with_pause(job: Job, node: Node, now: float) -> Node:
 
 
 def end_pauses_of(job: Job, hosts: Container[HostKey], now: float) -> Job:
-    """Return the job in which these hosts no longer sit out for failed workers."""
+    """Let the nodes on `hosts` get seats again at once, if they sit out because their workers failed."""
     for node in list(job.nodes.values()):
         if node.cooling_until_at is not None and node.sits_out is not SitOut.UNREACHABLE and node.key in hosts:
             job = update_node(job, replace(node, cooling_until_at=None), now)
@@ -182,8 +190,8 @@ def end_pauses_of(job: Job, hosts: Container[HostKey], now: float) -> Job:
 
 
 def end_pauses(job: Job, now: float) -> Job:
-    """Return the job without pauses for failed workers, if it has too few nodes otherwise. Workers that no longer
-    start keep their pause, because their tries are free."""
+    """Let nodes that sit out for failed workers get seats again at once, if the job cannot form a round without them. A
+    node whose workers no longer start keeps its pause, because its tries use no restart."""
     if not job.gathering or job.cause_open or not job.counts.suspended or not shape.is_short(job):
         return job
     for node in list(job.nodes.values()):
@@ -199,7 +207,8 @@ def end_pauses(job: Job, now: float) -> Job:
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after all that the passing of time shows about its hosts."""
+    """Update the standings of suspected and bad hosts as time passes. A round that runs for long enough with or without
+    such a host clears or confirms it, and old standings expire."""
     for case in job.failures.hosts.cases:
         if job.round is not None and _is_tested(job, case) and _is_outlasted(job, job.round, case, now):
             return settle(_conclude(job, job.round, case, now), now)
@@ -213,7 +222,8 @@ def settle(job: Job, now: float) -> Job:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when `settle` has something to do. None: only after a report."""
+    """Return when the standing of a suspected or bad host next expires, or the running round has lasted long enough to
+    test it. None: no timer is needed."""
     if job.running is None or not job.failures.hosts.cases:
         return None
     tests = (_outlasted_at(job, job.running, case) for case in job.failures.hosts.cases if _is_tested(job, case))
@@ -225,7 +235,8 @@ def _ends_at(job: Job, case: Standing) -> float:
 
 
 def _is_tested(job: Job, case: Standing) -> bool:
-    """Return whether the last round can still show something about this case."""
+    """Return whether the last round is a test of the suspected host in `case`: it began after the fault, has not
+    broken, and has not been evaluated for it yet."""
     if case.outlasted_after_s is None or job.round is None or job.round.causes:
         return False
     return job.round.number > max(case.fault.round, case.fault.tested_round)
@@ -248,7 +259,8 @@ def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
 
 
 def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
-    """Return the job whose round has got further than the fault of this case let the earlier ones."""
+    """Record that `round_` has lasted longer than the fault in `case` let earlier rounds last. If the host had a seat,
+    that speaks for it, and its failed starts are withdrawn. If it had none, that speaks against it."""
     host = case.fault.host
     record = job.failures.hosts.of(host)
     if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):

@@ -38,6 +38,9 @@ def examine(job: Job, round_: Round, now: float) -> Examined:
     leads to a verdict only beyond chance.
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model mostly does.
     Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
+
+    For example, step 700 has a NaN from rank 5. The job restarts for free. If step 700 is finite this time, the fault
+    counts against the node of rank 5.
     """
     retry = job.diagnosis.retry
     if retry is not None and (retry.round == round_.number or round_.done == len(round_.seats)):
@@ -90,8 +93,8 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate],
 
 
 def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
-    """Return the job after these alerts of a node. If a worker has left the retried step to its script, later steps
-    prove nothing about a node."""
+    """Stop tracking the retried step if `raised` has an alert that a worker has met such gradients again and left them
+    to its script. Later steps then prove nothing about a node."""
     retry = job.diagnosis.retry
     if retry is None or not any(it.kind == GRADIENTS and it.round > retry.round for it in raised):
         return job
@@ -99,7 +102,8 @@ def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
 
 
 def _passed(job: Job, step: int, now: float) -> Job:
-    """Return the job whose workers have reached the update of this step."""
+    """If the workers have reached `step`, beyond the step that is being retried, mark the retry as passed, raise the
+    alert HEALED, and count the bad gradients against the host that produced them."""
     retry = job.diagnosis.retry
     if retry is None or retry.is_passed or step <= retry.step:
         return job
@@ -114,7 +118,8 @@ def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
 
 
 def _count_faults(job: Job, host: HostKey, retry: Retry, now: float) -> Job:
-    """Return the job in which this host is known to have computed bad numbers in each attempt of a step."""
+    """Enter the gradients that were not finite in `retry` as faults of `host`, now that the step has passed. After two
+    such faults, request that a spare takes its seat, if that loses no steps."""
     if retry.attempts == 1:
         job = round_faults.enter_passing_nan(job, host, retry.round, retry.step, now)
     else:
@@ -135,7 +140,8 @@ def _count_faults(job: Job, host: HostKey, retry: Retry, now: float) -> Job:
 
 
 def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...], now: float) -> Job:
-    """Return the job after this member has reported the checksums of its workers' weights.
+    """Store the checksums `sums` of the weights of a member's workers. Once all members have reported one step, raise
+    an alert if replicas differ, and request a stop that repairs a minority.
 
     Rule "Odd replica": If replicas were equal, and then a minority differs, the workers stop between two steps. The
     odd ones rescue nothing, so the next round has the weights of the majority. This uses no restart, happens
@@ -143,6 +149,8 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...],
     Why: Replicas share only their gradients, so a wrong weight stays wrong. But a script can change one without a
     trace. Those that never were equal differ by design, or by the rounding of their hardware.
     Checked in tests/daemon/unit/core/diagnosis/test_vitals.py.
+
+    For example, ranks 0, 1 and 3 have one checksum, and rank 2 another. The job restarts with the weights of the three.
     """
     step, known = sums[0].step, alerts.of_round(job)
     collected = next(iter(known.sums.values()), sums)[0]

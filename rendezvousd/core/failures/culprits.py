@@ -19,7 +19,8 @@ _ERRORS_OF_HOSTS = {CauseKind.NODE_LOST: error_of("lost node"), CauseKind.HARDWA
 
 
 def has_own_rule(job: Job, round_: Round) -> bool:
-    """Return whether another rule repeats the round without a restart: Fall back, Retry or Global batch."""
+    """Return whether the failure that broke `round_` is repeated without using a restart by a special rule: a failed
+    preload, a step with gradients that are not finite, a probe, or a refused world size."""
     cause = round_.causes[0]
     if cause.failure is not None and cause.failure.kind in (PRELOAD, NOT_FINITE, PROBED):
         return True
@@ -34,7 +35,8 @@ def is_fault(job: Job, round_: Round) -> bool:
 
 
 def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
-    """Return the nodes that have failed by themselves, each with its first failure, if they are few.
+    """Return the nodes to blame for `round_`, each with its first failure: those that have failed by themselves, and
+    not as victims of a peer. The result is empty if they are many, because the script is then the likelier reason.
 
     One node is always few, and several are if they are less than half of their kind. An exception also counts if its
     worker ends after the order to stop, because the first node that meets a bug of the script is merely the quickest.
@@ -57,7 +59,8 @@ def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
 
 
 def of_its_kind(round_: Round, uid: NodeUid) -> list[Seat]:
-    """Return the members that run the command of this one: those of its service, or else all that train."""
+    """Return the seats of the members that run the same command as the member `uid`: those of its service, or else all
+    that train."""
     if not round_.is_service(uid):
         return list(round_.seats)
     return [seat for seat in round_.services if seat.role == round_.seat_of(uid).role]
@@ -73,12 +76,15 @@ def has_no_peer(job: Job, round_: Round, uid: NodeUid) -> bool:
 
 
 def _has_lost_network_alone(job: Job, round_: Round) -> bool:
-    """Return whether the root cause looks secondary, although no other node has failed before or with it.
+    """Return whether the root cause is an error of the network on one node, and no other node has failed before it or
+    within ALONE_S after it.
 
     Rule "First and alone": A node that fails first and alone with an error of the network has a fault. Such faults make
     it a suspect, but lead neither to a verdict nor to a smaller job.
     Why: Its link may be broken, but so may that of its peer, or a switch.
     Checked in tests/daemon/sim/test_blame.py.
+
+    For example, b fails with a reset connection, and its peers fail only seconds later. That counts as a fault of b.
     """
     root = round_.causes[0]
     failure = root.failure
@@ -93,22 +99,27 @@ def _has_lost_network_alone(job: Job, round_: Round) -> bool:
 
 
 def failing(job: Job, round_: Round) -> set[NodeUid]:
-    """Return the nodes whose workers have failed by themselves. All members: they are too many to be known."""
+    """Return the nodes whose workers have failed by themselves in `round_`, and not as victims of a peer. If they are
+    too many for the list of causes, return all that train."""
     if len(round_.causes) >= CAUSES_MAX and _is_own(round_.causes[-1]):
         return {seat.uid for seat in round_.seats}
     return {cause.uid for cause in round_.causes if _is_own(cause)} | _late_raisers(job, round_)
 
 
 def is_victim(cause: Cause) -> bool:
+    """Return whether the failure in `cause` probably only follows from that of another worker, as a broken collective
+    does."""
     return cause.failure is not None and cause.failure.likely_secondary and not is_spawn(cause)
 
 
 def is_spawn(cause: Cause) -> bool:
+    """Return whether `cause` is a worker that could not be started."""
     return cause.failure is not None and cause.failure.kind == SPAWN
 
 
 def error_in(cause: Cause) -> int:
-    """Return the error of a fault. 0: the worker was killed from outside."""
+    """Return a digest that identifies the error in `cause`, so that rounds that fail alike can be recognised. 0: the
+    worker was killed from outside."""
     failure = cause.failure
     if cause.kind in _ERRORS_OF_HOSTS:
         return _ERRORS_OF_HOSTS[cause.kind]
@@ -120,6 +131,7 @@ def error_in(cause: Cause) -> int:
 
 
 def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
+    """Return the member's report of how far its workers got in `round_`. None: it has reported none."""
     node = job.nodes.get(uid)
     if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
         return None
@@ -127,7 +139,8 @@ def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
 
 
 def is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:
-    """Return whether this member has a saved step that it cannot hand over."""
+    """Return whether the member `uid` has a step saved by `--rescue` that it cannot hand over, so that replacing it
+    would lose that step."""
     recap = recap_of(job, round_, uid)
     return recap is not None and recap.is_stranded
 

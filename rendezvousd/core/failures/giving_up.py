@@ -14,8 +14,8 @@ from rendezvousd.core.membership.ending import too_few_due_at
 
 
 def fail_if_hopeless(job: Job, now: float) -> Job:
-    """Return the job, ended as failed if too few nodes joined before the join timeout, if its nodes do not reach each
-    other, or after too many short rounds.
+    """End the job as failed if it has had too few nodes for its join timeout, if its nodes have not reached each other
+    for that long, or after too many short rounds in a row.
 
     Rule "End": A job succeeds when all members of a round succeeded. It fails when no restart is left, after the join
     timeout with too few nodes, or after too many short rounds.

@@ -20,12 +20,15 @@ from rendezvousd.core.round import Round
 
 
 def distrust(job: Job, now: float) -> Job:
-    """Return the job that ignores each built-in check that most of its nodes fail. A single node is never most.
+    """Put each built-in health check that most nodes fail into `job.distrusted`, so that it keeps no node from a seat.
+    A single node is never most.
 
     Rule "Distrust": A built-in check that more than half of the nodes fail, and at least two, is ignored with a
     warning.
     Why: A check that misreads a platform must not stop its jobs.
     Checked in tests/daemon/unit/core/failures/test_health.py.
+
+    For example, 3 of 4 nodes fail the check "nvlink". All four get seats, and print a warning.
     """
     if not job.counts.failing and not job.distrusted:
         return job
@@ -49,6 +52,9 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
 
     A link or port that went down in this round explains only hangs and broken collectives. A worker that fails with its
     own exception is not excused by the hardware of another node, nor by an Xid that can be harmless.
+
+    For example, a worker dies of a CUDA error, and the check of its node finds a GPU that has fallen off the bus. The
+    cause becomes HARDWARE.
     """
     cause, *others = round_.causes
     if (
@@ -80,7 +86,8 @@ def _event(node: Node, round_: Round) -> str:
 
 
 def _fault(job: Job, node: Node, round_: Round) -> str:
-    """Return the proof that the hardware of this member has failed in the round. Empty: there is none."""
+    """Return the events and the failed health checks that prove that the hardware of `node` has failed in `round_`, as
+    a text. Empty: there is no proof."""
     if node.health is None:
         return ""
     events = [_event(node, round_)] if node.health.is_fault else []
@@ -89,7 +96,8 @@ def _fault(job: Job, node: Node, round_: Round) -> str:
 
 
 def explain(job: Job) -> str:
-    """Return which nodes are unfit and why, as the end of a longer line. Empty: none is."""
+    """Return a text that begins with "; " and names the nodes that fail a health check, with the reasons. Empty: none
+    does."""
     if not job.counts.unfit:
         return ""
     nodes = nsmallest(NAMES_MAX, (it for it in job.nodes.values() if it.unfit), key=lambda it: it.arrival)
@@ -98,7 +106,7 @@ def explain(job: Job) -> str:
 
 
 def notice(job: Job) -> str:
-    """Return a warning for each check that is ignored, one on each line."""
+    """Return a warning for each health check that is ignored because most nodes fail it, one on each line."""
     return "\n".join(
         f"{job.counts.failing[check]} of {len(job.nodes)} nodes fail the health check {check!r}: it is ignored"
         for check in sorted(job.distrusted)

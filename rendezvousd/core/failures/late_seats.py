@@ -13,7 +13,8 @@ from rendezvousd.core.settings import Limits
 
 
 def charge(job: Job, uid: NodeUid, limits: Limits, now: float) -> Job:
-    """Return the job after the failed set-up that this node reports, if it reports one.
+    """Use one restart if the node `uid` reports that a worker, which it started without a seat while the others train,
+    has failed in its set-up. If no restart is left, the node leaves.
 
     Rule "Failed set-up": A worker that fails or hangs before its node has a seat uses a restart, and breaks no round.
     If no restart is left, its node leaves with the worker's exit code.

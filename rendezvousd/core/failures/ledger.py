@@ -27,7 +27,8 @@ MOST_NODES = HostKey("")
 
 
 class FaultKind(enum.IntEnum):
-    """The kind of a fault. The memo has these numbers."""
+    """What a host has done wrong, such as a crash, a failed start or a failed health check. The memo has these
+    numbers."""
 
     UNCLEAR = 0  # a failure that may have another reason, such as an outage
     ERROR = 1  # a failure that the work of its ranks could cause, such as an exception or a hang
@@ -39,7 +40,8 @@ class FaultKind(enum.IntEnum):
 
 
 class Outlasted(enum.IntEnum):
-    """Where a later round has got much further than the fault would have allowed."""
+    """Whether a later round has run much longer than a host's fault would have allowed, and where. A round with the
+    host speaks for it, and one without it speaks against it."""
 
     NOWHERE = 0
     HERE = 1
@@ -48,7 +50,8 @@ class Outlasted(enum.IntEnum):
 
 
 class Fault(Struct, frozen=True, kw_only=True, array_like=True):
-    """One observation against a host. New fields go to the end, because the memo has them by position."""
+    """One entry of the fault ledger: a failure that counts against a host, and what has happened since. New fields go
+    to the end, because the memo has them by position."""
 
     host: HostKey
     kind: FaultKind
@@ -80,7 +83,8 @@ class Fault(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Standing(Struct, frozen=True, kw_only=True):
-    """What the ledger shows about a host that is not sound. Rounds prefer a spare to it."""
+    """The conclusion that a host is suspected or bad, with the fault behind it and how long it holds. Rounds prefer a
+    spare to such a host."""
 
     verdict: BadHost
     fault: Fault  # the newest one behind the verdict
@@ -90,6 +94,8 @@ class Standing(Struct, frozen=True, kw_only=True):
 
 
 class FaultLedger(Struct, frozen=True, kw_only=True):
+    """The recent faults of a job's hosts, and the standings that follow from them."""
+
     faults: tuple[Fault, ...] = ()  # the newest last
     at: float = 0.0  # the instant at which the ages of the faults hold
     # bad_hosts.review derives these two:
@@ -115,7 +121,8 @@ class FaultLedger(Struct, frozen=True, kw_only=True):
         return replace(self, faults=faults, at=now)
 
     def append(self, new: Fault) -> FaultLedger:
-        """Return the ledger with this fault. If it is full, the oldest faults of sound hosts go first."""
+        """Return the ledger with the fault `new` at its end. If it is then too large, the oldest faults of sound hosts
+        are dropped first."""
         faults = [
             replace(fault, text="") if fault.host == new.host and fault.kind is new.kind else fault
             for fault in self.faults
@@ -133,7 +140,7 @@ class FaultLedger(Struct, frozen=True, kw_only=True):
         return 0.0 if case is None else case.severity
 
     def amend(self, faults: Collection[Fault], **changes: object) -> FaultLedger:
-        """Return the ledger in which these faults have other values."""
+        """Return the ledger with the fields `changes` set in each of `faults`."""
         amended = (replace(fault, **changes) if fault in faults else fault for fault in self.faults)
         return replace(self, faults=tuple(amended))
 

@@ -18,6 +18,9 @@ PAUSE_MAX_S = 60.0
 
 
 class OutageDecision(Struct, frozen=True):
+    """What a broken round means for an outage: its new state, whether the failure is free, and the pause before the
+    next try."""
+
     outage: Outage | None
     was_try: bool = False  # the failure is free
     pause_s: float = 0.0
@@ -25,12 +28,13 @@ class OutageDecision(Struct, frozen=True):
 
 
 def timeout_s(given_s: float | None, trained_s: float) -> float:
-    """Return how long an outage that begins now may last. `given_s`: of --outage-timeout; None: auto."""
+    """Return for how long a job keeps trying in an outage that begins now: `given_s` from `--outage-timeout`, or if
+    that is None, a time that grows with the `trained_s` seconds that it has trained."""
     return automatic_timeout_s(trained_s) if given_s is None else given_s
 
 
 def is_over(streak: Streak, end: RoundEnd) -> bool:
-    """Return whether a round shows that no outage was under way.
+    """Return whether the round that has just ended has trained, which ends an outage or shows that there was none.
 
     A new step shows that. A round that only repeats steps, or whose script reports none, must have run for five
     minutes, or for the timeout if that is shorter.
@@ -43,7 +47,8 @@ def is_over(streak: Streak, end: RoundEnd) -> bool:
 
 
 def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -> OutageDecision:
-    """Return what follows from a round. `outage`: None if it is over. `limit_s`: the timeout of a new outage.
+    """Decide whether a failed round begins an outage or is a free try within one, and how long the job pauses before
+    the next try. `outage`: the open one, or None. `age_s`: the job's age. `limit_s`: the timeout of a new outage.
 
     Rule "Outage": A failure is followed by a restart at once. If the next rounds fail by themselves without a new step,
     the job tries again after growing pauses, until `--outage-timeout` has passed. These tries use no restart, and count
@@ -51,6 +56,9 @@ def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -
     once, without a pause.
     Why: Fast restarts would use up the job within seconds while a file server is away.
     Checked in tests/daemon/sim/test_outages.py.
+
+    For example, a file server is away for two minutes. The first failure uses a restart. The next rounds fail before
+    any step, and are repeated for free until one trains.
     """
     if outage is None:
         begins = end.is_failure and limit_s > 0

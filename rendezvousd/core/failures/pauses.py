@@ -1,4 +1,4 @@
-"""Keep what a job has learnt about its pauses, and return the restart of a hang that was none (Learnt pauses)."""
+"""Keep what a job has learnt about its pauses, and refund the restart of a false hang (Learnt pauses)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from rendezvousd.core.scaling import decisions
 
 
 def note_hang(job: Job, round_: Round, culprits: Sequence[WorkerEvidence]) -> Job:
-    """Return the job that remembers where these workers are stopped as hung."""
+    """Remember the step and the place in the code at which `culprits` are stopped as hung. If the same pause comes
+    again and passes, it was no hang."""
     stopped = stopped_in(round_.number, (worker.pause for worker in culprits))
     if stopped is None:
         return job
@@ -30,7 +31,8 @@ def note_hang(job: Job, round_: Round, culprits: Sequence[WorkerEvidence]) -> Jo
 
 
 def note_charge(job: Job, round_: Round) -> Job:
-    """Return the job after this round has used a restart."""
+    """Remember that the hang that broke `round_` has used a restart, so that it can be refunded if the hang proves to
+    be a long pause."""
     stopped = job.failures.pauses.stopped
     if stopped is None or stopped.round != round_.number:
         return job
@@ -39,12 +41,16 @@ def note_charge(job: Job, round_: Round) -> Job:
 
 
 def adopt(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the job with what this node knows of its pauses.
+    """Merge the long pauses of workers that the reporting node knows into the job's. If they show that the last hang
+    was only a pause, refund its restart, and withdraw its fault.
 
     Rule "Learnt pauses": All nodes of a job know its longest pauses, and the step and the place of its last hang. If
     that pause comes again and the training goes on, the job gets its restart back.
     Why: The shortest limit of any node decides, and a slow call to a server looks like a hang.
     Checked in tests/daemon/sim/test_pauses.py.
+
+    For example, an upload after step 500 is stopped as a hang. In the next round it gets more time and ends, so
+    `--max-restarts` grows by one.
     """
     if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
         return job
@@ -61,13 +67,15 @@ def adopt(job: Job, report: NodeReport, now: float) -> Job:
 
 
 def _without_blame(job: Job, stopped: StoppedPause, now: float) -> Job:
-    """Return the job in which this pause does not count against its host."""
+    """Withdraw the hang of the round `stopped.round` from the fault ledger, because it has proved to be a long
+    pause."""
     hangs = [fault for fault in job.failures.hosts.faults if fault.round == stopped.round and fault.error == HANG]
     return bad_hosts.withdraw(job, hangs, "its pause was no hang", now)
 
 
 def _return_restarts(job: Job, stopped: StoppedPause) -> Job:
-    """Raise the job's --max-restarts. The count of used restarts cannot decrease, because nodes keep its maximum."""
+    """Refund the restarts that the false hang `stopped` has used, by raising the job's `--max-restarts`. The count of
+    used restarts cannot decrease, because nodes keep its maximum."""
     restarts = min(stopped.restarts, job.watermark.restarts_used)
     if not restarts or job.spec.max_restarts != stopped.max_restarts:
         return job  # an earlier daemon has returned them, or an operator has set the number since

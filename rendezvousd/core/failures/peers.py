@@ -41,6 +41,9 @@ def examine(job: Job, round_: Round, now: float) -> Examined:
     fail, one sits out until the other reaches it. This uses no restart.
     Why: All ranks fail alike, and the first one is often on a healthy node.
     Checked in tests/daemon/unit/core/failures/test_peers.py.
+
+    For example, all ranks fail with a reset connection, and b cannot connect to c. Node c sits out until b reaches it
+    again.
     """
     if job.failures.peer_check.round_uid != round_.uid:
         if job.failures.peer_check.members:
@@ -65,7 +68,8 @@ def settle(job: Job, now: float) -> Job:
 
 
 def wanted(job: Job) -> tuple[tuple[NodeUid, ...], tuple[Offer, ...]] | None:
-    """Return the nodes that must connect, and the offers to connect to. None: there are none."""
+    """Return the nodes that must test their connections to their peers, and the offers with the addresses to connect
+    to. None: no peer check is open, and no node is kept out by one."""
     check = job.failures.peer_check
     if not check.members and not check.apart:
         return None
@@ -101,8 +105,9 @@ def _begin(job: Job, round_: Round, now: float) -> Job:
 
 
 def _library(job: Job, round_: Round) -> str:
-    """Return the library whose path may be the reason for the round's failures. Empty: none. A path that the workers
-    do not use may be broken in a healthy job."""
+    """Return "gloo" or "nccl" if the round has failed in that library before its first step, so that the peer check
+    tests that library's network path too. Otherwise return an empty text, because a path that workers do not use may be
+    broken in a healthy job."""
     if job.status.reached is not None and job.status.reached.round == round_.number:
         return ""
     failure = round_.causes[0].failure
@@ -111,7 +116,8 @@ def _library(job: Job, round_: Round) -> str:
 
 
 def _reaches(job: Job, uid: NodeUid, other: NodeUid) -> bool | None:
-    """Return whether a node reaches the present offer of another one. None: unknown."""
+    """Return whether the node `uid` could connect to the address in the present offer of the node `other`. None: it has
+    not reported that."""
     node, target = job.nodes.get(uid), job.nodes.get(other)
     if node is None or node.reached is None or target is None or target.offer is None:
         return None
@@ -144,8 +150,9 @@ def _finish(job: Job, round_: Round, now: float) -> Examined:
 
 
 def _broken(job: Job) -> list[tuple[NodeUid, NodeUid]]:
-    """Return the links that do not work. A node without any reply may have died, which is no fault of a link. But if
-    the workers' path is known to fail, the same fault may hold up its messages to the daemon."""
+    """Return the pairs of nodes (from, to) whose connection has failed in the peer check. A node without any reply may
+    have died, which is no fault of a link. But if the workers' path is known to fail, the same fault may hold up its
+    messages to the daemon, so it counts."""
     is_known = job.failures.peer_check.library and any(it.kind == NETWORK for it in alerts.standing(job))
     members = [
         uid for uid in job.failures.peer_check.members if uid in job.nodes and (is_known or job.nodes[uid].reached)
@@ -156,7 +163,8 @@ def _broken(job: Job) -> list[tuple[NodeUid, NodeUid]]:
 
 
 def _to_leave_out(broken: list[tuple[NodeUid, NodeUid]], round_: Round) -> list[NodeUid]:
-    """Return few nodes without which all links work. Prefer those that cannot be reached, then high ranks."""
+    """Return a few nodes without which none of the `broken` links remains. Prefer those in the most links, then those
+    that cannot be reached, then high ranks."""
     out = []
     while broken:
         links, targets = Counter(uid for link in broken for uid in link), {target for _, target in broken}
@@ -178,7 +186,8 @@ def _describe(job: Job, broken: list[tuple[NodeUid, NodeUid]]) -> str:
 
 
 def _keep_apart(job: Job, now: float) -> Job:
-    """Extend the pause of each node that its peers still do not reach."""
+    """Extend the pause of each node that a peer check has left out and that its peers still do not reach. Forget those
+    that they reach again."""
     apart = {}
     for uid, others in job.failures.peer_check.apart.items():
         node = job.nodes.get(uid)

@@ -22,12 +22,15 @@ FOLLOWS_STEP = "the same error has come at the same step on another host"
 
 
 def note(job: Job, round_: Round) -> tuple[Sighting, ...]:
-    """Return the job's sightings with the root cause of this round.
+    """Return the job's list of the script's exceptions by step, updated with the root cause of `round_` and the host on
+    which it came.
 
     Rule "Bad data": If the same exception of the script has broken two rounds at the same step after the first, on two
     hosts, it counts against no host. Errors of a GPU or of the network are no such exceptions.
     Why: A corrupt sample fails on whichever host reads it. Pauses for the hosts would only shrink the job.
     Checked in tests/daemon/sim/test_bad_data.py.
+
+    For example, a ValueError comes at step 812 on host a, and after the restart on host b. Neither host is suspected.
     """
     sightings, cause = job.failures.streak.sightings, round_.causes[0]
     recap = culprits.recap_of(job, round_, cause.uid)
@@ -67,7 +70,8 @@ def _is_of_script(cause: Cause) -> bool:
 
 
 def of_round(sightings: tuple[Sighting, ...], number: int) -> Sighting | None:
-    """Return the error that has broken this round, if it has come on several hosts."""
+    """Return the exception that has broken the round `number`, if it has come at the same step on several hosts, so
+    that no host is to blame. Otherwise return None."""
     last = sightings[-1] if sightings else None
     return last if last is not None and last.last_round == number and len(last.hosts) > 1 else None
 
@@ -82,7 +86,8 @@ def may_clear(streak: Streak, machines: tuple[str, ...]) -> bool:
 
 
 def excuse(ledger: FaultLedger, sighting: Sighting) -> tuple[FaultLedger, dict[HostKey, str]]:
-    """Return the ledger without the faults that this error has caused, and the hosts that it clears."""
+    """Remove the faults from `ledger` that the exception in `sighting` has caused, because it follows a step and not a
+    host. Return the ledger, and the cleared hosts with the reason."""
     hosts = {HostKey(name, machine) for name, machine in sighting.hosts}
     kinds = (FaultKind.UNCLEAR, FaultKind.ERROR, FaultKind.NO_START)
     faults = [old for old in ledger.faults if old.error == sighting.error and old.host in hosts and old.kind in kinds]
@@ -90,7 +95,8 @@ def excuse(ledger: FaultLedger, sighting: Sighting) -> tuple[FaultLedger, dict[H
 
 
 def describe(streak: Streak) -> str:
-    """Return the recurring error of the last broken round, for people. Empty: that round had another cause."""
+    """Return a line for people if the last broken round had an exception that has come at the same step on several
+    hosts. Empty: it had another cause."""
     sighting = of_round(streak.sightings, streak.round)
     if sighting is None:
         return ""

@@ -1,7 +1,7 @@
-"""Why a round broke, and what follows from it (Root cause, Success is kept).
+"""Fix the root cause of a broken round, and apply what follows from it (Root cause).
 
-A round breaks at the first failure that is reported. Its cause may change until the end of every member is known. Then
-it is fixed once and uses a restart at most once.
+membership/breaking.py collects the causes until the end of every member is known. Then the root cause is fixed once,
+and uses a restart at most once.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from rendezvousd.core.scaling.growth import backoff_after
 
 
 def fix_root_cause(job: Job, now: float) -> Job:
-    """Return the job with the root cause of its broken round fixed, if the end of every member is known.
+    """Once all members of a broken round have ended, mark the round as `final`, and apply what its first cause costs: a
+    restart, pauses for bad nodes, or the end of the job.
 
     Rule "Root cause": A round breaks at the first failure. Its cause is fixed when the end of every member is known: a
     lost node comes before the failures that follow from it, and secondary failures come last. A member that never
@@ -35,6 +36,9 @@ def fix_root_cause(job: Job, now: float) -> Job:
 
     While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
     the first one to fail may exit last (rdzv.node.agent.failures.first_failure).
+
+    For example, node b loses its power. Node a reports a broken all-reduce after 1 s, and the lease of b expires after
+    5 s. The root cause is the loss of b, so no restart is used.
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.broken_at is None or round_.final:
@@ -86,7 +90,8 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
 
 
 def _apart_at(job: Job, round_: Round) -> float | None:
-    """Return since when members of consecutive rounds have not reached each other. None: they have."""
+    """Return the new value of `apart_at` after `round_`: since when the members of one round after the other have
+    failed to reach the bootstrap store. None: they have reached it."""
     assert round_.broken_at is not None
     if round_.unreachable:
         return job.failures.apart_at if job.failures.apart_at is not None else round_.sealed_at
@@ -104,7 +109,7 @@ def _charge(job: Job, round_: Round) -> Job:
 
 
 def end_failed(job: Job, cause: Cause, now: float) -> Job:
-    """Return the job, ended as failed with the exit code of its root cause."""
+    """End the job as failed because of `cause`, which also decides its exit code."""
     code = exit_code_of(cause)
     return conclude(job, Ending(outcome=Outcome.FAILED, at=now, exit_code=code, cause=cause), now)
 

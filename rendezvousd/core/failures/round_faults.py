@@ -30,7 +30,8 @@ WIDESPREAD = 8  # more hosts than these are many in a job of any size
 
 
 class RoundFaults(Struct, frozen=True):
-    """The ledger after a round."""
+    """The result of entering a broken round in the fault ledger: the new ledger, the new faults, and the hosts that the
+    round clears."""
 
     ledger: FaultLedger
     faults: dict[NodeUid, Fault]  # the new ones, by the node that has failed
@@ -38,7 +39,8 @@ class RoundFaults(Struct, frozen=True):
 
 
 def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool = False) -> RoundFaults:
-    """Return the ledger with this round. `was_try`: it was a try of an outage."""
+    """Add a fault to a copy of the job's ledger for each node that is to blame for `round_`, and credit the other
+    members with their time in it. `was_try`: the round was a try in an outage, so its faults prove little."""
     if job.failures.streak.round >= round_.number:  # an earlier daemon has entered it
         uids = {_host_of(job, round_, uid): uid for uid in culprits.to_blame(job, round_)}
         entered = (fault for fault in job.failures.hosts.faults if fault.round == round_.number and fault.host in uids)
@@ -69,7 +71,8 @@ def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool =
 
 
 def enter_passing_nan(job: Job, host: HostKey, round_number: int, step: int, now: float) -> Job:
-    """Return the job after a NaN of this host, which had broken that round, has not returned in the present one.
+    """Add a fault against `host`, whose gradients were not finite in `step` of the round `round_number`, and were
+    finite when the step was tried again.
 
     GPUs do not repeat their steps bit for bit, so the model may be the reason. The fault counts as a crash does.
     """
@@ -134,8 +137,9 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
 
 
 def _is_crash(cause: Cause, end: RoundEnd, group_rank: int) -> bool:
-    """Return whether the work of the node's ranks is an unlikely reason. Rank 0 does more than the others, and a script
-    that reports no steps may crash at the same sample each time."""
+    """Return whether `cause` points at the host rather than at the work of its ranks: a lost node, a hardware fault, or
+    a fatal signal. A signal does not count on group rank 0, which does more than the others, or in a script that
+    reports no steps and may crash at the same sample each time."""
     if not cause.kind.is_failure:
         return True
     is_signal = cause.failure is not None and bool(cause.failure.signal) and cause.failure.kind != OOM
@@ -143,14 +147,16 @@ def _is_crash(cause: Cause, end: RoundEnd, group_rank: int) -> bool:
 
 
 def _elsewhere(ledger: FaultLedger, fault: Fault) -> list[Fault]:
-    """Return the recent faults of other hosts with this error that the script may have caused."""
+    """Return the faults of the last day on other hosts that have the same error as `fault`, and that the script may
+    have caused."""
     same = (other for other in ledger.faults if other.error == fault.error and other.host != fault.host)
     broke = (other for other in same if TABLE[other.kind].evidence in ("", BREAKS, NO_START))
     return [other for other in broke if other.age_s < DAY_S and other.outlasted is Outlasted.NOWHERE]
 
 
 def _has_returned(ledger: FaultLedger, new: Fault) -> bool:
-    """Return whether the host is a suspect for this error, or was replaced for it. It has then come with the host."""
+    """Return whether the host of `new` is already suspected for the same error, or was replaced for it. The error has
+    then come back with the host, and has not followed the ranks."""
     same = [old for old in ledger.of(new.host) if old.error == new.error and old.kind is not FaultKind.UNCLEAR]
     return any(old.outlasted > Outlasted.HERE or ledger.case_of(new.host) is not None for old in same)
 
@@ -160,7 +166,8 @@ def _with_same_ranks(ledger: FaultLedger, fault: Fault) -> list[Fault]:
 
 
 def _is_widespread(ledger: FaultLedger, round_: Round, fault: Fault) -> bool:
-    """Return whether most hosts have had this error, one after the other."""
+    """Return whether most hosts of the round, or more than WIDESPREAD, have had the error of `fault`, one after the
+    other."""
     others = {other.host for other in _elsewhere(ledger, fault)} - {MOST_NODES}
     return bool(others) and 1 + len(others) > min(len(round_.index) / 2, WIDESPREAD)
 
@@ -168,7 +175,8 @@ def _is_widespread(ledger: FaultLedger, round_: Round, fault: Fault) -> bool:
 def _cannot_start(
     job: Job, round_: Round, blamed: dict[NodeUid, Cause], faults: dict[NodeUid, Fault], *, was_try: bool
 ) -> bool:
-    """Return whether all these nodes have failed at their start, and nothing points at the script."""
+    """Return whether the `faults` of the `blamed` nodes count as failed starts of their hosts: each has failed at its
+    start in a job that has trained before, and nothing points at the script."""
     if len(round_.index) == 1 or not job.spec.max_restarts or pause_s(job.spec.timing, 0) <= 0:
         return False
     for uid, cause in blamed.items():
@@ -193,7 +201,8 @@ def _as_failed_start(ledger: FaultLedger, fault: Fault) -> Fault:
 
 
 def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: FaultLedger, new: list[Fault]) -> FaultLedger:
-    """Return the ledger in which the earlier faults of all members know of this round."""
+    """Update the earlier faults of all members of `round_` with that round: add its length to their time in a seat,
+    count the `new` faults of other hosts, and end their run of failures in a row if it is interrupted."""
     names = {fault.host.name for fault in ledger.faults}
     members = {_host_of(job, round_, seat.uid) for seat in round_.members if seat.name in names}
     blamed = {fault.host for fault in new}
@@ -214,7 +223,8 @@ def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: FaultLedger, new
 
 
 def _refutations(ledger: FaultLedger, round_: Round, new: Fault) -> dict[HostKey, str]:
-    """Return the suspects that a new fault clears, each with the reason."""
+    """Return the suspected hosts that the fault `new` clears, because their error has now come on most nodes or has
+    followed their ranks to another host. Each has its reason for people."""
     found = {}
     for case in ledger.cases:
         old = case.fault
@@ -230,7 +240,8 @@ def _refutations(ledger: FaultLedger, round_: Round, new: Fault) -> dict[HostKey
 
 
 def _has_followed(ledger: FaultLedger, case: Standing, new: Fault) -> bool:
-    """Return whether another host has met the fault of this case with the same ranks, and about as soon."""
+    """Return whether `new` shows that the error of the suspected host in `case` has moved with its ranks to another
+    host, and has come there about as soon."""
     old = case.fault
     if new.group_rank != old.group_rank or old.outlasted is not Outlasted.NOWHERE:
         return False

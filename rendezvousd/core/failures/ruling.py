@@ -22,7 +22,7 @@ from rendezvousd.core.round import Round
 
 
 class Why(enum.Enum):
-    """The reason for a ruling. Only FAILURE uses a restart."""
+    """Why a broken round does or does not use one of the job's restarts. Only FAILURE uses one."""
 
     FAILURE = enum.auto()
     NO_FAILURE = enum.auto()  # a lost node, growth, an operator, the network or the hardware
@@ -36,7 +36,7 @@ class Why(enum.Enum):
 
 
 class Cooldown(Struct, frozen=True):
-    """A node sits out."""
+    """The decision that the node `uid` gets no seat for `seconds`, because of a broken round."""
 
     uid: NodeUid
     seconds: float
@@ -44,6 +44,9 @@ class Cooldown(Struct, frozen=True):
 
 
 class Ruling(Struct, frozen=True, kw_only=True):
+    """All that follows from a broken round: whether it uses a restart, its faults, which nodes sit out, and whether the
+    job ends."""
+
     why: Why
     ledger: FaultLedger
     refuted: dict[HostKey, str]  # as in RoundFaults
@@ -54,7 +57,8 @@ class Ruling(Struct, frozen=True, kw_only=True):
 
 
 def rule(job: Job, round_: Round, now: float) -> Ruling:
-    """Return all that follows from a round whose root cause is known. Looks at every member, once in a round.
+    """Decide what a broken round with a known root cause costs: whether it uses a restart, which hosts get a fault or
+    sit out, and whether the job ends. root_cause.py applies the result. It looks at every member, once in a round.
 
     Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
     growth, operators, the tries of an outage, failures that a resume may have caused, and a failure that costs its
@@ -63,6 +67,8 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     Checked in tests/daemon/unit/core/failures/test_root_cause.py.
 
     The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
+
+    For example, a lost node uses no restart. An exception in the script uses one, and ends the job if none is left.
     """
     cause = round_.causes[0]
     sightings = recurring.note(job, round_)
@@ -99,7 +105,8 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
 
 
 def _with_past(cause: Cause, trying: verdicts.Trying | None) -> Cause:
-    """Return the cause that ends a job, with what the rounds before have shown."""
+    """Extend the text of `cause`, which ends the job, with what earlier rounds have shown: an error that recurs at one
+    step, and the tries of an outage."""
     if trying is None:
         return cause
     streak = trying.streak
@@ -110,7 +117,8 @@ def _with_past(cause: Cause, trying: verdicts.Trying | None) -> Cause:
 
 
 def _after_typo(job: Job, round_: Round, ruling: Ruling) -> Ruling:
-    """Return the ruling that ends the job or tries other hosts, if a mistake in the source has come too often."""
+    """If the same mistake in the source, such as a NameError, has broken too many rounds, change `ruling` to end the
+    job. If other hosts could be tried first, let the failing nodes sit out instead."""
     typo = None if ruling.trying is None else ruling.trying.streak.typo
     ending = typos.ending(job, round_, typo)
     if typo is None or ending is None:
@@ -144,12 +152,15 @@ def _why(job: Job, round_: Round, entry: round_faults.RoundFaults, *, is_excused
 def _without_start(
     job: Job, cause: Cause, entry: round_faults.RoundFaults, trying: verdicts.Trying | None, now: float
 ) -> Ruling:
-    """Return the ruling on a round that only failed starts have broken.
+    """Return the ruling on a round that broke only because the workers of some nodes no longer start. Those nodes sit
+    out, and no restart is used. The job fails if it has needed them for its join timeout.
 
     Rule "No start": If the job has trained, and the workers of a node now fail at their start while those of the others
     do not, it sits out and tries again. This uses no restart. A job that needs the node fails after its join timeout.
     Why: A container that has lost its GPUs would use up the restarts within seconds.
     Checked in tests/daemon/sim/test_bad_hosts.py.
+
+    For example, after an hour of training, the workers of b find no GPU at each start. The others train on without b.
     """
     trying = trying and verdicts.without_outage(trying)
     ruling = Ruling(why=Why.NO_START, ledger=entry.ledger, refuted=entry.refuted, trying=trying)
@@ -166,8 +177,9 @@ def _is_needed(job: Job, uids: set[NodeUid]) -> bool:
 
 
 def _out(job: Job, entry: round_faults.RoundFaults) -> dict[NodeUid, NodeUid]:
-    """Return the nodes that sit out, each with the member whose fault it is. That member may have a successor by now.
-    None sits out if the job would lack nodes, or would need a worse suspect."""
+    """Return the nodes that must sit out for the new faults in `entry`, each with the uid of the member that had the
+    fault. They differ if a new launcher has replaced that member. None sits out if the job would lack nodes, or would
+    need a worse suspect."""
     out = {}
     severity = 0.0
     for uid, fault in entry.faults.items():
@@ -189,7 +201,8 @@ def _out(job: Job, entry: round_faults.RoundFaults) -> dict[NodeUid, NodeUid]:
 def _pauses(
     job: Job, entry: round_faults.RoundFaults, out: dict[NodeUid, NodeUid]
 ) -> tuple[FaultLedger, tuple[Cooldown, ...]]:
-    """Return the pauses of these nodes, and the ledger that has them. Each is twice as long as the host's last one."""
+    """Return the ledger with the pauses of the nodes `out` noted, and a `Cooldown` for each of them. Each pause is
+    twice as long as its host's last one."""
     ledger = entry.ledger
     pauses = []
     for uid, member in out.items():
@@ -215,8 +228,9 @@ def _is_replaced(job: Job, entry: round_faults.RoundFaults, uid: NodeUid) -> boo
 
 
 def _unreachable(job: Job, round_: Round) -> tuple[Cooldown, ...]:
-    """Return the pauses of the members that could not reach the bootstrap store. Nodes without a seat that failed in
-    earlier rounds count too, because the first report stops all others.
+    """Return a `Cooldown` for each member that could not reach the bootstrap store of `round_`, or for the store's host
+    if most could not. Nodes without a seat that failed in earlier rounds count towards that majority, because the first
+    report stops all others.
 
     Rule "Unreachable peers": A node that cannot reach the round's bootstrap store sits out for a growing time. If most
     nodes cannot, in one round or one after the other, the store's host sits out. This uses no restart.
@@ -224,6 +238,8 @@ def _unreachable(job: Job, round_: Round) -> tuple[Cooldown, ...]:
     Checked in tests/daemon/unit/core/failures/test_unreachable.py.
 
     The ledger lacks these faults. They belong to a link, and thousands of nodes may have one at once.
+
+    For example, of five nodes, only e cannot reach the store on a, so e sits out. If b, c and d cannot, a sits out.
     """
     uids = round_.unreachable
     earlier = sum(bool(node.unreachables) and uid not in round_.index for uid, node in job.nodes.items())

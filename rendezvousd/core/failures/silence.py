@@ -47,12 +47,16 @@ _DEFAULT_INTERVALS = Timing().lease_intervals
 
 
 def lease_expired(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
-    """Return the job in which the node is silent, or else lost.
+    """Handle a node whose lease has expired. A member of a running round that may only be cut off keeps its seat, and
+    is entered in `job.failures.silence`. Any other node is removed as lost.
 
     Rule "Silence": A member of a running round keeps its seat after its lease, unless it has closed its connection. It
     is lost as soon as the round breaks or must stop, or a new launcher has its name. It is then the root cause.
     Why: Workers do not need their launcher's link, and torchrun sits out a cut or a pause.
     Checked in tests/daemon/sim/test_silence.py.
+
+    For example, a launcher is paused for 20 s while its workers train on. It reports again, and the round has not
+    broken.
     """
     node = job.nodes.get(event.uid)
     if node is None or not event.is_silence or not _keeps_seat(job, node, event.silent_s):
@@ -96,7 +100,8 @@ def _keeps_seat(job: Job, node: Node, silent_s: float) -> bool:
 
 
 def _goes_on(job: Job) -> bool:
-    """Return whether a round runs, and nothing wants it to stop."""
+    """Return whether a round runs, and neither an agreed stop nor an operator's request for fewer nodes is about to end
+    it."""
     if job.running is None or job.recovering is not None:
         return False
     return job.running.stop is None and not resize.has_surplus(job)
@@ -124,7 +129,9 @@ def _without(job: Job, uid: NodeUid) -> Job:
 
 
 def before_report(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
-    """Return the job to which this report is applied. It may end the silence of its node, or replace a silent node."""
+    """Handle what `report` means for silent members, before it is applied. A silent node that reports again keeps its
+    seat, unless its workers have failed. A new launcher with the name of a silent member makes all silent members
+    lost."""
     if not job.failures.silence.nodes or report.uid in job.gone:
         return job
     if report.uid in job.failures.silence.nodes:
@@ -163,7 +170,8 @@ def _expect_others(job: Job, now: float) -> Job:
 
 
 def _returned(job: Job, uid: NodeUid, now: float) -> Job:
-    """End the silence of one member. The last one ends it with a line."""
+    """End the silence of the member `uid`, which has reported again. If it was the last silent one and the silence was
+    long, raise an alert that the round goes on."""
     job = _expect_others(_without(job, uid), now)
     silence = job.failures.silence
     lasted_s = now - silence.began_at
@@ -185,13 +193,17 @@ def _returned(job: Job, uid: NodeUid, now: float) -> Job:
 
 
 def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
-    """Return the job in which the silent members are lost, if the wait for them is over. Looks at every node.
+    """Decide by the other members' progress in `event` whether the round still waits for its silent members. If not,
+    they are lost, and the round breaks. A wait of ALERT_S raises an alert. It looks at every node.
 
     Rule "Wait for silence": A round goes on while its other members finish steps, and then for about as long as a break
     would cost. It also goes on while no next round could form. The join timeout limits both. A lease that the user has
     set replaces all these times.
     Why: The daemon cannot distinguish a dead host from a paused one, and a needless break can cost hours of training.
     Checked in tests/daemon/sim/test_silence.py.
+
+    For example, without `--rescue`, a silent host stops all steps of its peers. It is lost a minute after its last
+    message, if a next round can form.
     """
     if not job.failures.silence.nodes:
         return job
@@ -210,7 +222,8 @@ def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
 
 
 def rests_until(job: Job, pace: Pace) -> float:
-    """Return the instant before which no pulse changes a job whose nodes are all silent, and so send no heartbeat."""
+    """Return until when a job whose nodes are all silent needs no `PulseTaken`: the time of its alert, or of the loss
+    of those nodes."""
     lost_at = _lost_at(job, PulseTaken(pulse=Pulse(), unheard=frozenset(), pace=pace))
     return lost_at if job.failures.silence.is_announced else min(lost_at, job.failures.silence.began_at + ALERT_S)
 
@@ -246,7 +259,8 @@ def _lost_at(job: Job, event: PulseTaken) -> float:
 
 
 def _wait_ends_at(job: Job, event: PulseTaken, since_at: float) -> float:
-    """Add what only the job knows to the pulse: the last heartbeats of the silent members, and finished nodes."""
+    """Return when breaking the round becomes cheaper than waiting for members that have been silent since `since_at`.
+    It adds their last heartbeats and the finished nodes to `event.pulse`, and calls `wait_ends_at`."""
     pulse = event.pulse
     for silent in job.failures.silence.nodes.values():
         if silent.progress is None:
@@ -270,6 +284,7 @@ def _fallback(job: Job) -> Fallback:
 
 
 def are_all_members_silent(job: Job) -> bool:
+    """Return whether the lease of every member has expired. Spares may still report."""
     services = sum(counts.members for part, counts in job.parts.items() if part.is_service)
     return 0 < job.counts.members + services <= len(job.failures.silence.nodes)
 
@@ -282,7 +297,9 @@ def is_taken_over(job: Job) -> bool:
 
 
 def review_hang(job: Job, checked: Job, limits: Limits, now: float) -> Job:
-    """Return `checked`, the job after its hang check, unless that has broken the round during a silence or just after.
+    """Choose between `job` and `checked`, which is the same job after its hang check. If that check has broken the
+    round during a silence or just after it, the hang is not charged, because the workers probably wait for the silent
+    member.
 
     The workers then probably wait for the silent member. Their limit ends the wait for it, if another round can form.
     """
@@ -304,12 +321,13 @@ def is_over(job: Job) -> bool:
 
 
 def settle(job: Job, limits: Limits, now: float) -> Job:
-    """Return the job without its silent members, if their round does not go on."""
+    """Lose all silent members at once if their round has broken or must stop, because no seat is then worth keeping."""
     return _give_up(job, limits, now) if is_over(job) else job
 
 
 def _give_up(job: Job, limits: Limits, now: float) -> Job:
-    """Lose all silent members. The wait for them counts towards the waits that follow a loss."""
+    """Remove all silent members as lost, which breaks the round. The time of their silence counts towards the join
+    timeout and the wait for lost nodes."""
     silence = job.failures.silence
     job = replace(job, failures=replace(job.failures, silence=Silence(number=silence.number)))
     for uid, silent in sorted(silence.nodes.items()):
@@ -326,7 +344,7 @@ def _give_up(job: Job, limits: Limits, now: float) -> Job:
 
 
 def describe(job: Job) -> str:
-    """Return which members are silent. Empty: none."""
+    """Return a text such as "node a is silent", for people. Empty: no member is."""
     nodes = job.failures.silence.nodes
     if not nodes:
         return ""

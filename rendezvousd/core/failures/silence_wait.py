@@ -25,7 +25,7 @@ WAITS = "waiting for the other workers"  # the only phase that does no work, as 
 
 
 class Silent(Struct, frozen=True, kw_only=True, gc=False):
-    """A member that has a seat, but no lease."""
+    """A member whose lease has expired, but which keeps its seat because its workers may train on."""
 
     name: str
     since_at: float  # its last message
@@ -46,7 +46,8 @@ class Silence(Struct, frozen=True, kw_only=True):
 
 
 class Pulse(Struct, frozen=True, kw_only=True):
-    """What the heartbeats of the other members show of the training."""
+    """A summary of the heartbeats of the members that are not silent: whether the training still makes steps, and what
+    a restart would cost."""
 
     stepped_at: float | None = None  # the end of the newest step; None: they report no steps
     step_s: float = 0.0  # the usual time of a step; 0: unknown
@@ -56,7 +57,8 @@ class Pulse(Struct, frozen=True, kw_only=True):
 
 
 class Fallback(enum.Enum):
-    """Where the training would continue after a break."""
+    """What the training would resume from if the round broke now: the script's checkpoint, a step saved by `--rescue`,
+    or the memory of surviving workers."""
 
     CHECKPOINT = "checkpoint"
     RESCUE = "rescue"
@@ -85,7 +87,8 @@ def wait_ends_at(since_at: float, pulse: Pulse, fallback: Fallback, pace: Pace) 
 
 
 def _rescue_cost_s(pulse: Pulse) -> float:
-    """Return what a break would cost with `--rescue`, up to WAIT_MAX_S."""
+    """Return the seconds that a break would cost a job with `--rescue`, for its restart and its repeated steps, up to
+    WAIT_MAX_S."""
     loss = pulse.host_loss
     if pulse.stepped_at is None or (loss is not None and loss.to_checkpoint):
         return WAIT_MAX_S
@@ -94,7 +97,8 @@ def _rescue_cost_s(pulse: Pulse) -> float:
 
 
 def with_progress(pulse: Pulse, progress: Progress) -> Pulse:
-    """Return the pulse with what one more member has reported. The time after the last step counts as a phase."""
+    """Add the `progress` from one member's heartbeat to `pulse`: its step time, whether it is in a phase, and what a
+    failure would lose. The time after the last step counts as a phase."""
     is_done = progress.tally is not None and progress.tally.done
     return replace(
         pulse,

@@ -50,7 +50,8 @@ def has_spare_for(job: Job, node: Node) -> bool:
 
 
 def give_up_dumping(job: Job, now: float) -> Job:
-    """Return the job that no longer waits for the core dump of its root cause, if a spare can take that seat.
+    """Stop waiting for the node whose worker broke the round, if it only writes core dumps and a ready spare can take
+    its seat.
 
     Rule "Core dump": A node that only waits for the core dumps of its workers gives its seat to a ready spare.
     Why: A dump can take minutes, and its process runs no more code.

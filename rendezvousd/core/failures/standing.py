@@ -23,7 +23,8 @@ IDLE_SHARE = 0.1  # time without a seat shows little about a host
 
 
 class Proof(enum.Enum):
-    """What confirms a verdict."""
+    """What it takes to confirm that a suspected host is bad: the faults themselves, a round that succeeds without it,
+    more faults than chance explains, or the last two together."""
 
     MEASURED = enum.auto()  # the faults themselves
     CONTROL = enum.auto()  # a round without the host that outlasts them
@@ -32,6 +33,8 @@ class Proof(enum.Enum):
 
 
 class EvidenceRule(Struct, frozen=True):
+    """How faults of one kind count against a host: for how long, how many are needed, and what confirms them."""
+
     evidence: str  # kinds with the same evidence are counted together; empty: the kind only leads to pauses
     window_s: float
     needed: int  # faults within the window, for a standing
@@ -56,6 +59,7 @@ _EVIDENCE = tuple(dict.fromkeys(row.evidence for row in TABLE.values() if row.ev
 
 
 def is_in_window(fault: Fault) -> bool:
+    """Return whether `fault` is recent enough to count against its host."""
     row = TABLE[fault.kind]
     if row.evidence == BREAKS:  # a flaky host must not become sound by waiting as a spare
         return fault.seated_s + IDLE_SHARE * max(0.0, fault.age_s - fault.seated_s) < row.window_s
@@ -63,13 +67,17 @@ def is_in_window(fault: Fault) -> bool:
 
 
 def standing(record: Sequence[Fault]) -> Standing | None:
-    """Return the standing of the host with these faults, of which the newest is last. None: it is sound.
+    """Evaluate `record`, the faults of one host with the newest last, and return whether the host is suspected or bad.
+    None: it is sound.
 
     Rule "Standing": A host with repeated faults may be bad, and rounds prefer a spare. That suspicion fades while the
     host trains well. It is bad only by a check, a probe, wrong numbers or failed starts that return only there, or
     more faults than chance explains.
     Why: A spare costs nothing, but a verdict may drain the host for all users.
     Checked in tests/daemon/sim/test_blame.py.
+
+    For example, a host that alone crashes twice in an hour with the same error is a suspect. One that stays unfit by
+    its health check is bad at once.
     """
     for evidence in _EVIDENCE:
         faults = [fault for fault in record if TABLE[fault.kind].evidence == evidence and is_in_window(fault)]
@@ -81,13 +89,17 @@ def standing(record: Sequence[Fault]) -> Standing | None:
 
 
 def must_sit_out(record: Sequence[Fault]) -> bool:
-    """Return whether the newest of these faults of a host calls for a pause, even if the job must shrink for it.
+    """Return whether the newest fault in `record`, the faults of one host, keeps its node from a seat for a while, even
+    if the job must shrink for it.
 
     Rule "Suspects": A node sits out for a growing time if its workers could not be started, or if they fail again
     within ten minutes and the node is a suspect or no other one has failed between. Another error after new steps is
     no repetition.
     Why: One bad host must not fail the job.
     Checked in tests/daemon/unit/core/failures/test_suspects.py.
+
+    For example, the workers of b are the first to fail in two short rounds in a row. Node b then sits out for
+    `cooldown_s`.
     """
     *earlier, new = record
     if new.is_spawn:
@@ -99,7 +111,8 @@ def must_sit_out(record: Sequence[Fault]) -> bool:
 
 
 def pauses_in_row(record: Sequence[Fault]) -> int:
-    """Return how often the host has sat out, without a long time in a seat since."""
+    """Return how many times in a row the host with the faults `record` has sat out. The count begins again at 0 after
+    ROW_S in a seat."""
     return next((fault.pause for fault in reversed(record) if fault.pause and fault.seated_s < ROW_S), 0)
 
 
@@ -152,12 +165,13 @@ def _by_chance(faults: list[Fault]) -> Standing | None:
 
 
 def _is_independent(fault: Fault) -> bool:
-    """Return whether the fault is new evidence about its host."""
+    """Return whether `fault` is new evidence against its host: it came after new steps, and neither the ranks, an error
+    of most nodes nor the network explains it."""
     return fault.follows_progress and not (fault.follows_ranks or fault.was_common or fault.is_of_network)
 
 
 def _tails(faults: list[Fault]) -> list[list[Fault]]:
-    """Return each series of at least two faults that ends with the newest, the longest first."""
+    """Return each suffix of `faults` that has at least two of them, the longest first."""
     return [faults[first:] for first in range(len(faults) - 1)]
 
 

@@ -15,7 +15,8 @@ from rendezvousd.core.membership.node import NodeUid
 
 
 class PeerCheck(Struct, frozen=True, kw_only=True):
-    """Which nodes of a broken round reach each other (see failures.peers)."""
+    """The test of which members of a broken round can connect to each other, and the nodes that it keeps out. See
+    peers.py."""
 
     round_uid: RoundUid = NO_ROUND  # the last round that was considered
     members: tuple[NodeUid, ...] = ()  # they connect to each other; empty: no check is open

@@ -21,7 +21,8 @@ Digest = Annotated[int, Meta(ge=0, lt=2**32)]
 
 
 class Position(Struct, frozen=True):
-    """A finished step. A script may have several trainings, whose steps each begin at 0."""
+    """A finished training step, with the training that it belongs to. A script may have several trainings, whose steps
+    each begin at 0."""
 
     training: Digest
     step: Count
@@ -31,7 +32,8 @@ class Position(Struct, frozen=True):
 
 
 class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A failure, and the rounds after it that have not trained."""
+    """A time in which each round fails before it trains, as when a file server is away. The job tries again without
+    using restarts, for up to `timeout_s`."""
 
     began_s: Seconds
     timeout_s: Seconds
@@ -41,7 +43,8 @@ class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Suspicion(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An error that has ended each of the last resumed rounds, and has never come without a resume."""
+    """The suspicion that resuming from a `--rescue` snapshot causes an error: it has ended each of the last resumed
+    rounds, and has never come without a resume."""
 
     error: Digest
     began_s: Seconds
@@ -51,7 +54,8 @@ class Suspicion(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Trial(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The evidence for and against the job's rescue. See rescue.resumes."""
+    """The evidence on whether the job's `--rescue` snapshot is the reason why resumed rounds fail, and what the next
+    round does with it. See rescue/resumes.py."""
 
     own_errors: tuple[Digest, ...] = ()  # these have come without a resume
     counts: tuple[tuple[Digest, Count], ...] = ()  # how often each other error has ended a resumed round
@@ -84,7 +88,8 @@ class Sighting(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state after a round whose root cause is known."""
+    """What a job remembers of its broken rounds to decide about the next failure: how far it has trained, an open
+    outage, and errors that recur. It is updated once for each broken round."""
 
     round: Count = 0  # 0: no node has reported a recap
     age_s: Seconds = 0.0
@@ -101,7 +106,8 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RoundEnd(Struct, frozen=True, kw_only=True):
-    """How a round has ended, by its root cause and the recaps of all its nodes."""
+    """The facts about a broken round that the rules for outages and rescues need, such as its length, its last step and
+    its error. They come from its root cause and the recaps of its nodes."""
 
     has_recaps: bool  # of this round or an earlier one. Stock torchrun reports none
     ran_s: float

@@ -23,7 +23,8 @@ _MISTAKE = re.compile(r"(?:Syntax|Indentation|Tab|Name|UnboundLocal)Error: ")  #
 
 
 def count(before: Streak, cause: Cause, end: RoundEnd) -> Typo | None:
-    """Return the mistake of the last rounds, after one more has broken. None: the job may have trained."""
+    """Count how many rounds in a row the same mistake in the source, such as a NameError, has broken, including the
+    round that `cause` has just broken. None: the job may have trained, so this rule no longer applies."""
     last = before.typo if before.round else Typo()
     if last is None or end.reached is not None or end.has_resumed or end.ran_s > SET_UP_S:
         return None
@@ -35,12 +36,16 @@ def count(before: Streak, cause: Cause, end: RoundEnd) -> Typo | None:
 
 
 def ending(job: Job, round_: Round, typo: Typo | None) -> Cause | None:
-    """Return the cause with which the job ends, unless `to_replace` names nodes. None: it restarts as usual.
+    """Return the cause with which the job ends, if `typo` has broken `--no-progress-restarts` rounds in a row. None: it
+    restarts as usual. The caller first tries the round without the nodes that `to_replace` names.
 
     Rule "Typo": The same SyntaxError or NameError in several rounds in a row ends a job that has reported no step, and
     has had no round of over a minute. If the job can do without the hosts that have the error, it tries that first.
     Why: No wait repairs the source, but one host may have an old copy. Any other error may be an outage.
     Checked in tests/daemon/sim/test_typos.py.
+
+    For example, line 3 of the script raises the same NameError on all nodes in each round. The job ends although
+    restarts are left.
     """
     cause = round_.causes[0]
     if typo is None or cause.failure is None or not 0 < _limit(job, round_) <= typo.rounds:
@@ -52,7 +57,8 @@ def ending(job: Job, round_: Round, typo: Typo | None) -> Cause | None:
 
 
 def to_replace(job: Job, round_: Round, typo: Typo) -> list[NodeUid]:
-    """Return the nodes without which the job tries another round. Empty: that would not help."""
+    """Return the nodes on which a mistake in the source has come, if the job can try another round without them,
+    because they may have an old copy. Empty: that would not help."""
     failing = culprits.failing(job, round_)
     if len(failing) >= len(round_.seats) or typo.rounds >= _limit(job, round_) + SWAPS_MAX:
         return []
@@ -65,7 +71,8 @@ def _limit(job: Job, round_: Round) -> int:
 
 
 def _mistake_in(cause: Cause) -> str:
-    """Return the line of the exception, if that shows a mistake in the source. A killed worker may have caught it."""
+    """Return the line of the exception in `cause`, if it is a SyntaxError, a NameError or the like. Otherwise return an
+    empty text, also for a worker that a signal has killed, which may have caught that exception."""
     if cause.kind is not CauseKind.WORKER_FAILED or cause.failure is None or cause.failure.signal:
         return ""
     line = headline(cause.failure.text)

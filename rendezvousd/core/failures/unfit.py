@@ -19,7 +19,8 @@ JUDGED = math.inf  # in place of the time for that
 
 
 def note(job: Job, uid: NodeUid, now: float) -> Job:
-    """Return the job after a report of this node: it may have become unfit, or fit again."""
+    """After a report of the node `uid`, start its timer if it fails a health check. If it passes all again, drop the
+    timer, and withdraw its fault from the ledger."""
     node = job.nodes.get(uid)
     if node is None or node.health is None or job.ending is not None:
         return job
@@ -35,7 +36,8 @@ def note(job: Job, uid: NodeUid, now: float) -> Job:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when `settle` has something to do. None: only after a report."""
+    """Return when the next node has failed its health checks for long enough to be evaluated as a bad host. None: no
+    such timer runs."""
     return min((at for at in job.failures.unfit_due_at.values() if at != JUDGED), default=None)
 
 
@@ -56,7 +58,8 @@ def _with_timer(job: Job, uid: NodeUid, at: float | None) -> Job:
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job in which each node that has been unfit for long enough is evaluated."""
+    """Enter each node in the fault ledger as a bad host that has failed its health checks for UNFIT_S, unless the check
+    itself is in doubt."""
     if not job.failures.unfit_due_at:
         return job
     job = _time_again(job, now)
@@ -67,7 +70,8 @@ def settle(job: Job, now: float) -> Job:
 
 
 def _time_again(job: Job, now: float) -> Job:
-    """Give all unfit nodes a new minute if the answer may have changed. After a fault of all, they pass one by one."""
+    """Restart the timers of all unfit nodes if the grounds for evaluating them have changed, such as whether most nodes
+    are unfit. After a fault of all nodes, they recover one by one, and the last must not count as bad."""
     basis = (_are_most_unfit(job), bool(job.distrusted), bad_hosts.has_room(job, MOST_NODES))
     if basis == job.failures.unfit_basis:
         return job

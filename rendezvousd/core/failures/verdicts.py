@@ -27,7 +27,8 @@ EXCUSED = f"{FREE}, in case the resume has caused the error"
 
 
 class Trying(Struct, frozen=True, kw_only=True):
-    """How the job tries its next round."""
+    """How the job tries its next round after a broken one: its updated failure history, the pause before the round, and
+    whether a spare replaces the failed node."""
 
     streak: Streak
     was_try: bool = False  # the broken round was a try of an outage
@@ -37,7 +38,8 @@ class Trying(Struct, frozen=True, kw_only=True):
 
 
 def adopt(job: Job, memo: Memo | None, now: float) -> Job:
-    """Return the job with what a node has kept for an earlier daemon, if that is newer."""
+    """Take over the failure history and the fault ledger in `memo`, which a node has kept from an earlier daemon, if it
+    covers later rounds than the job's own."""
     if memo is None or not job.failures.streak.round < memo.streak.round <= job.watermark.round:
         return job
     job = replace(job, failures=replace(job.failures, streak=memo.streak, streak_at=None))
@@ -45,7 +47,9 @@ def adopt(job: Job, memo: Memo | None, now: float) -> Job:
 
 
 def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
-    """Return what follows from a broken round for outages and rescues. None: the job gets no verdict."""
+    """Update the job's failure history with the broken `round_`, and decide whether the failure is free, how long the
+    job pauses, and whether the next round resumes from its rescue. None: the nodes report no recaps, or the history is
+    already past this round."""
     before = job.failures.streak
     if before.round == round_.number:  # an earlier daemon has decided
         return Trying(streak=before)
@@ -78,7 +82,8 @@ def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
 
 
 def without_outage(trying: Trying) -> Trying:
-    """Return how the job goes on after a failed start of a host. That is free, and is shown as no outage."""
+    """Change `trying` for a round in which only a host has failed to start. The round is free, and neither counts as a
+    try of an outage nor causes a pause."""
     outage = trying.streak.outage
     streak = replace(trying.streak, was_free=True, outage=outage and replace(outage, tries=0))
     streak = replace(streak, tries=streak.tries - trying.was_try)
@@ -86,14 +91,16 @@ def without_outage(trying: Trying) -> Trying:
 
 
 def end_pause(job: Job, now: float) -> Job:
-    """Return the job without the pause before its next try, if that is over."""
+    """Clear `job.retry_at`, the pause before the next try of an outage, once it has passed or the job no longer waits
+    for a round."""
     if job.retry_at is None or (now < job.retry_at and job.gathering):
         return job
     return replace(job, retry_at=None)
 
 
 def is_probing(job: Job) -> bool:
-    """Return whether the running round is a probe."""
+    """Return whether the running round is a probe: a short round without the rescue, which tests whether resuming from
+    it causes the failures."""
     streak = job.failures.streak
     return job.running is not None and job.running.number == streak.round + 1 and streak.trial.resume is Resume.PROBE
 
@@ -120,6 +127,8 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
 
 
 def for_nodes(job: Job) -> RoundVerdict:
+    """Return what all nodes must know about the last broken round, such as whether it was free and how to resume, with
+    the memo that they keep."""
     streak = job.failures.streak
     trial = streak.trial
     return RoundVerdict(
@@ -137,7 +146,8 @@ def for_nodes(job: Job) -> RoundVerdict:
 
 
 def round_end(job: Job, round_: Round) -> RoundEnd:
-    """Return how a broken round has ended."""
+    """Sum up a broken round from its root cause and the recaps of its nodes: how long it ran, which step it reached,
+    its error, and whether a spare could replace the failed node."""
     recaps = [recap for seat in round_.seats if (recap := recap_of(job, round_, seat.uid)) is not None]
     assert round_.broken_at is not None
     cause = round_.causes[0]

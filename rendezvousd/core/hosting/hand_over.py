@@ -13,14 +13,17 @@ from rendezvousd.core.membership.node import Node, NodeUid
 
 
 def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], bool], handed_over: str) -> bool:
-    """Return whether the leader must resign instead of storing these losses: it hears fewer than half of the members.
-    `handed_over`: the last round in which a leader has done so. It happens once for each round, so that a true last
-    survivor goes on.
+    """Return whether a leader that can move must resign instead of storing the loss of the nodes `lost`, because it
+    reaches fewer than half of the members. `hears` returns whether it reaches a node. `handed_over`: the uid of the
+    last round in which a leader has resigned for this reason.
 
     Rule "Hand over": A daemon that moves resigns instead of storing a loss if it reaches fewer than half of the
     members. This happens once in each round, or again after all members have returned.
     Why: A leader that is cut off from its peers would fail a healthy job. A true last survivor must still go on.
     Checked in tests/daemon/sim/test_moving.py.
+
+    For example, the leader's host loses its link to the three other members. It resigns, and they elect a daemon among
+    themselves.
     """
     round_ = job.round
     if round_ is None or job.ending is not None or round_.uid == handed_over:
@@ -32,8 +35,8 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
 
 
 def is_unreachable(job: Job, reached: int, callers: int) -> bool:
-    """Return whether the leader must resign, because the nodes that cannot reach it could form a larger round than
-    those that can. If neither side is larger, it resigns only if it has too few nodes for any round.
+    """Return whether the leader must resign, because the `callers` nodes that cannot reach it could form a larger round
+    than the `reached` nodes that can. If neither side is larger, it resigns only if it has too few nodes for any round.
 
     Rule "Unreachable leader": Nodes that cannot reach a live leader leave calls in the arbiter. The leader resigns if
     they could form a larger round than the nodes that it has. This happens once for each launcher.
@@ -46,7 +49,7 @@ def is_unreachable(job: Job, reached: int, callers: int) -> bool:
 
 
 def may_succeed(node: Node | None) -> bool:
-    """Return whether the daemon may move to this node."""
+    """Return whether `node` may host the next daemon: it is in the job, and neither leaves nor is being drained."""
     return node is not None and node.leaving is None and node.drain is None
 
 

@@ -31,7 +31,8 @@ class Hosting(Struct, frozen=True, kw_only=True):
 
     @property
     def command_digest(self) -> str:
-        """Return `host_command` of the protocol. Empty: the command is unknown."""
+        """Return a digest of the script, the arguments and the directory of the hosting launcher, which is
+        `host_command` in the protocol. Empty: the command is unknown."""
         return _digest(self.command)
 
     def is_leftover(self, earlier_digest: str, report: NodeReport) -> bool:

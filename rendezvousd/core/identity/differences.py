@@ -13,8 +13,8 @@ from rendezvousd.core.membership.state import MembershipEnd
 
 
 def differences(nodes: Iterable[Node]) -> str:
-    """Return the warnings, one on each line, for people. Empty: there are none. Unknown values do not count as
-    different."""
+    """Return warnings if `nodes` belong to different submissions, run different commands, or announce one address from
+    several hosts, one on each line. Unknown values do not count as different. Empty: there are none."""
     ordered = sorted(nodes, key=lambda node: node.arrival)
     return "\n".join(filter(None, (_submissions(ordered), _entries(ordered), _addresses(ordered))))
 
@@ -54,7 +54,8 @@ def _submissions(nodes: Sequence[Node]) -> str:
 
 
 def _entries(nodes: Sequence[Node]) -> str:
-    """Compare all nodes with the first one that arrived."""
+    """Return a warning that names the nodes whose script or arguments differ from those of the first node to arrive.
+    Empty: none does."""
     first, *others = _groups(nodes, lambda node: node.entry).values() or [[]]
     if not others:
         return ""
@@ -64,8 +65,8 @@ def _entries(nodes: Sequence[Node]) -> str:
 
 
 def _addresses(nodes: Sequence[Node]) -> str:
-    """Two launchers on one host share its address. But nodes on two hosts that announce the same address cannot both be
-    reached."""
+    """Return a warning if nodes on different hosts announce the same address, because they cannot both be reached. Two
+    launchers on one host may share its address."""
     warnings = []
     announced = _groups(nodes, lambda node: node.offer.address if node.offer is not None else "")
     for address, those in announced.items():
@@ -84,7 +85,7 @@ def _host(node: Node) -> str:
 
 
 def _groups(nodes: Iterable[Node], value: Callable[[Node], str]) -> dict[str, list[Node]]:
-    """Return the nodes by this value, in order of arrival, without nodes that have none."""
+    """Group `nodes` by the result of `value`, in order of arrival. Nodes with an empty result are left out."""
     groups: dict[str, list[Node]] = {}
     for node in nodes:
         if found := value(node):

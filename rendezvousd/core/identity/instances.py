@@ -31,7 +31,7 @@ class Instance(enum.Enum):
 
 
 def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
-    """Return which job the reporting node belongs to.
+    """Decide what the reporting node means by its run id: the existing `job`, a new job, or one that is over.
 
     The outcome of an ended job is for its own nodes, and for launchers that were started before it ended. A new
     submission replaces a job without nodes. If those nodes were lost by silence, it waits for some time, because they
@@ -42,6 +42,9 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
     command after the death of all nodes. No launcher receives the end of a job whose nodes died before it was started.
     Why: A requeued job must not receive the outcome of the job before it.
     Checked in tests/daemon/unit/core/membership/test_admit.py.
+
+    For example, Slurm requeues a job that has failed. The new launcher has the same run id, but was started after the
+    end, so the result is NEW.
     """
     if job is None:
         return Instance.NEW
@@ -54,7 +57,8 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
 
 
 def _for_newcomer(job: Job, report: NodeReport, now: float) -> Instance:
-    """Return which job a node belongs to that this job does not know."""
+    """Decide whether a node that `job` does not know joins it, replaces it, waits for its end, runs beside it, or
+    belongs to a job that it has replaced."""
     if restored.is_outdated(job, report):
         return Instance.NEW
     if yields_to(job, report, now):
@@ -92,7 +96,8 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
 
 
 def takes_up(stored: Job, report: NodeReport, now: float) -> bool:
-    """Return whether a new launcher continues a job of the local backend, none of whose nodes has returned.
+    """Return whether a new launcher continues the job `stored`, which the local backend has kept through a restart of
+    the daemon, and none of whose nodes has returned.
 
     Rule "Continued job": If the daemon and all launchers of a job with a store die together, the job counts as lost at
     the daemon's start. A new launcher continues it as it would without that restart.
@@ -110,12 +115,16 @@ def runs_another(job: Job, report: NodeReport) -> bool:
 
 
 def other_command(job: Job, report: NodeReport) -> bool:
-    """Return whether the node has this run id only because it shares an allocation with another command.
+    """Return whether the node runs another command than the job, and shares its run id only by the scheduler's default.
+    It then gets its own run id.
 
     Rule "One command": Nodes that share a run id only by default are one job only if they run the same command. No node
     receives the success of a command that is not its own.
     Why: An allocation may run several commands at once, and exit code 0 must mean that the script has run.
     Checked in tests/daemon/unit/core/identity/test_command.py.
+
+    For example, one Slurm allocation runs train.py and eval.py at the same time, both without `--rdzv-id`. They become
+    two jobs.
     """
     command = report.command
     if command is None or not command.own_run_id or job.identity.command is None or _other_submission(job, report):
@@ -134,7 +143,8 @@ def kept_apart(job: Job, report: NodeReport) -> bool:
 
 
 def _other_submission(job: Job, report: NodeReport) -> bool:
-    """Return whether both have a token and the tokens differ."""
+    """Return whether the job and the reporting node both have a submission token, such as a scheduler's job id, and the
+    tokens differ."""
     return bool(report.submission) and bool(job.identity.submission) and report.submission != job.identity.submission
 
 
@@ -174,7 +184,8 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
 
 
 def about_wait(job: Job) -> About:
-    """Return what `why_it_waits` is about."""
+    """Return the category of the text of `why_it_waits`: BEHIND_JOB if the node waits for the end of a live job, or
+    else OTHER."""
     if job.ending is not None:
         return About.OTHER
     job = as_newcomer_sees(job)
@@ -195,5 +206,6 @@ def note(job: Job, report: NodeReport, *, is_new: bool) -> Job:
 
 
 def as_newcomer_sees(job: Job) -> Job:
-    """Return the job as a new launcher must see it: if all its nodes are silent, they count as lost."""
+    """Return a view of the job for deciding about a new launcher: if all nodes are silent, the view has no nodes and
+    counts them as lost. Any other job is returned as it is."""
     return replace(job, nodes=Map(), lost_at=job.failures.silence.noticed_at) if job.is_wholly_silent else job

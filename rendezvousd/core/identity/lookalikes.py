@@ -20,7 +20,8 @@ def waits_alone(job: Job) -> bool:
 
 
 class Lookalikes:
-    """All jobs that wait alone, by --nnodes. One look serves all callers within FRESH_S."""
+    """Finds other jobs with the same `--nnodes` that also lack nodes for their first round, to hint that their run ids
+    may differ by mistake. One scan serves all callers within FRESH_S."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[int, int], dict[str, int]] = {}  # number of nodes by run id, by --nnodes

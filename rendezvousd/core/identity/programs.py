@@ -21,7 +21,8 @@ from rendezvousd.core.settings import Limits
 
 
 def settle(job: Job, limits: Limits, now: float) -> Job:
-    """Return the job in which no node with another program can get a seat."""
+    """Keep each round to one program: refuse later nodes whose arguments differ from the members', and bar nodes with
+    an outvoted version of the script from a seat."""
     return job if job.ending is not None else _vote(_refuse_newcomers(job, limits), now)
 
 
@@ -29,12 +30,15 @@ def settle(job: Job, limits: Limits, now: float) -> Job:
 
 
 def _vote(job: Job, now: float) -> Job:
-    """Return the job with the versions of scripts that get no seat.
+    """Choose one version of each script, and put the others in `job.outvoted`. Nodes with those versions get no seat.
 
     Rule "One script": Of the contents of a script with one name and role, only one gets seats: that of most members,
     then that of the last round, then that of most nodes. The other nodes wait outside, and read their scripts again.
     Why: Two versions would train as one model. A file server may show an edit to some hosts later than to others.
     Checked in tests/daemon/unit/core/identity/test_programs.py.
+
+    For example, three members have the old train.py and a new node has an edited one. The new node waits outside until
+    its file is the same.
     """
     versions = job.census.versions
     if not job.outvoted and (len(versions) < 2 or len({(it.role, it.name) for it in versions}) == len(versions)):
@@ -57,7 +61,8 @@ def _vote(job: Job, now: float) -> Job:
 
 
 def scripts(members: Sequence[Node]) -> tuple[str, ...]:
-    """Return `Round.scripts` for these members."""
+    """Return the distinct content digests of the scripts of `members`, for `Round.scripts`. Empty: there are more than
+    SCRIPTS_MAX."""
     found = tuple(dict.fromkeys(node.counted.version.content for node in members if node.counted.version))
     return found if len(found) <= SCRIPTS_MAX else ()
 
@@ -68,7 +73,8 @@ def are_compared(job: Job) -> bool:
 
 
 def explain(job: Job) -> str:
-    """Return which nodes wait outside, as the end of a longer line. Empty: none. It may look at every node."""
+    """Return a text that begins with "; " and names the nodes that get no seat because their script differs. Empty:
+    there are none. It may look at every node."""
     outside = [node for node in job.nodes.values() if node.is_outside] if job.outvoted else []
     if not outside or (version := outside[0].counted.version) is None:
         return ""
@@ -87,7 +93,8 @@ def explain(job: Job) -> str:
 
 
 def alike_roles(members: Sequence[Node]) -> tuple[str, ...]:
-    """Return `Round.alike_roles` for these members. A job that has shrunk to one of them keeps its arguments."""
+    """Return the roles in which all `members` have the same script and arguments, so that later nodes need them too. A
+    role that has shrunk to one member keeps that demand."""
     by_role: dict[str, list[Node]] = defaultdict(list)
     for node in members:
         by_role[node.spec.role].append(node)
@@ -100,13 +107,16 @@ def alike_roles(members: Sequence[Node]) -> tuple[str, ...]:
 
 
 def _refuse_newcomers(job: Job, limits: Limits) -> Job:
-    """Return the job without the later nodes that have other arguments than the members.
+    """Move each node to `job.gone` that has never had a seat, and has another script or other arguments than the
+    members of its role.
 
     Rule "Same arguments": If at least two members of a role have the same script and arguments, and no member differs,
     a later node of that role needs them too, as long as such a member is left. A pod is exempt, and so is a node with
     the submission or the lineage of these members.
     Why: Old and new arguments would train as one model. A scheduler's launchers may get the name of their host or pod.
     Checked in tests/daemon/unit/core/identity/test_programs.py.
+
+    For example, two members run `train.py --lr 1e-4`. A third launcher with `--lr 3e-4` is refused.
     """
     agreed = job.census.agreed
     roles = {call.role for call in agreed}
@@ -142,12 +152,16 @@ def _difference(call: ScriptCall, members: Sequence[Node]) -> str:
 
 
 def why_not_its_own(job: Job, ending: Ending, node: Node) -> str:
-    """Return why a node does not get the success of its job. Empty: it gets the job's outcome.
+    """Return why `node`, a spare that has never had a seat, must not exit with the success of its job: no member ran
+    its script or its arguments. Empty: it gets the job's outcome.
 
     Rule "Own success": A launcher that has never had a seat gets a success only for the script and the arguments of a
     member. Unless it is of the job's submission, it also needs the content and the working directory of one.
     Why: A second experiment with the same run id waits as a spare, and has not run.
     Checked in tests/daemon/unit/core/identity/test_programs.py.
+
+    For example, a second experiment has the same run id and other arguments, and waits as a spare. When the first
+    succeeds, it exits with an error.
     """
     if node.worker_group is not None or (node.work and node.work.program and node.work.program.is_free):
         return ""

@@ -34,8 +34,8 @@ TRUSTED = Caller(is_admin=True)  # each caller, if a token or --insecure decides
 
 
 def is_other_user(job: Job, report: NodeReport) -> bool:
-    """Return whether the node's user may not join this job. A job without users is of a daemon that did not know
-    them."""
+    """Return whether the reporting node may not join, because the job belongs to other users of the daemon's host. A
+    job without users is from a daemon that did not know them, and is open to all."""
     if report.user is None or report.is_admin or not job.identity.users or report.user in job.identity.users:
         return False
     return not is_member(job, report)
@@ -48,7 +48,7 @@ def is_member(job: Job, report: NodeReport) -> bool:
 
 
 def with_user(job: Job, report: NodeReport) -> Job:
-    """Return the job with the user of this node, which it has admitted."""
+    """Add the operating system's user of an admitted node to `job.identity.users`, who own the job."""
     return (
         job
         if report.user is None or report.user in job.identity.users
@@ -57,5 +57,5 @@ def with_user(job: Job, report: NodeReport) -> Job:
 
 
 def taken(run_id: str) -> str:
-    """Return why a node may not join this job."""
+    """Return the error text for a node whose run id belongs to another user's job."""
     return f"job {run_id!r} belongs to another user: choose another --rdzv-id; to share one job, use a token"

@@ -28,12 +28,16 @@ OPTIONS = {
 
 
 def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:
-    """Return the job and the new node, which is still to be added to it. None if the node is refused.
+    """Create the `Node` for a launcher's first report, and count its arrival. The caller adds it to `job.nodes`. A node
+    with other options, or one beyond `limits.nodes_per_job`, is entered in `job.gone` instead, and None is returned for
+    it.
 
     Rule "Admit": A node whose options agree with the job's is admitted until the job ends. Otherwise it is refused, and
     the text names each difference.
     Why: Nodes with different options would form rounds that no user asked for.
     Checked in tests/daemon/unit/core/membership/test_admit.py.
+
+    For example, a node with `--nnodes=4` is refused by a job with `--nnodes=2:4`, and exits with the usage error.
     """
     difference = other_options(job, report)
     if difference and job.ending is None:  # a node that arrives after the end only receives the outcome
@@ -56,7 +60,8 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
 
 
 def block(job: Job, uid: NodeUid, departure: Departure, limits: Limits) -> Job:
-    """Return the job without this node, which is never admitted again. The oldest such entries are dropped."""
+    """Move the node `uid` from `job.nodes` to `job.gone`, so that it is never admitted again. Beyond
+    `limits.tombstones`, the oldest entry of `job.gone` is dropped."""
     gone = job.gone.set(uid, replace(departure, order=job.departures))
     if len(gone) > limits.tombstones:
         gone = gone.delete(min(gone, key=lambda u: gone[u].order))
@@ -69,7 +74,8 @@ def nnodes(min_nodes: int, max_nodes: int) -> str:
 
 
 def other_options(job: Job, report: NodeReport) -> str:
-    """Return how a node's options differ from the job's, for people. A service has none of them."""
+    """Return how the options in `report` differ from the job's, including `--needs`, for people. Empty: they agree, or
+    the node is a service, which has no options of the job."""
     if report.spec.is_service or job.lineup.awaits_options:
         return ""
     parts = [disagreement(job.agreed, report.job_spec)]

@@ -20,12 +20,13 @@ from rendezvousd.core.round import Round
 
 
 def hopeless(cause: Cause) -> bool:
-    """Return whether no restart can repair this cause."""
+    """Return whether no restart can repair this cause, such as an exit code in `--no-retry-exit-codes`."""
     return cause.failure is not None and cause.failure.kind in OPTIONS
 
 
 def add_cause(job: Job, cause: Cause, now: float) -> Job:
-    """Return the job with this cause added to its last round. The round breaks if it was running."""
+    """Add `cause` to `job.round.causes`, which stay sorted with the likeliest root cause first. If the round was
+    running, it breaks now, so all its members must stop their workers. Nothing changes once the root cause is fixed."""
     round_ = job.round
     if job.ending is not None or round_ is None or round_.final:
         return job
@@ -41,7 +42,8 @@ def add_cause(job: Job, cause: Cause, now: float) -> Job:
 
 
 def restate_cause(job: Job, cause: Cause, now: float) -> Job:
-    """Return the job with this cause in place of the earlier one of the same worker."""
+    """Replace the entry of the same worker in `job.round.causes` with `cause`, because its node has reported that
+    failure again with more knowledge."""
     round_ = job.round
     if job.ending is not None or round_ is None or round_.final or cause.failure is None:
         return job
@@ -59,7 +61,8 @@ def _order(cause: Cause) -> tuple[bool, bool, bool, float]:
 
 
 def end_membership(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
-    """Return the job with the end of this membership in the last round. The first end that is reported stands."""
+    """Record in `job.round.ends` how the member `uid` has ended, and count it in `done` if it has succeeded while the
+    round ran. The first end that is recorded stands."""
     round_ = job.round
     if round_ is None or uid not in round_.index or uid in round_.ends:
         return job
@@ -68,8 +71,8 @@ def end_membership(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
 
 
 def give_up_seat(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
-    """Return the job in which this member has given up its seat for good. The caller must update the node, if it is
-    attached."""
+    """Record in `job.round.given_up` that the member `uid` has no claim to its seat in this round or the next. If the
+    node is still in `job.nodes`, the caller must call `update_node`."""
     round_ = job.round
     if round_ is None or uid not in round_.index or uid in round_.given_up:
         return job
@@ -77,7 +80,8 @@ def give_up_seat(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
 
 
 def give_up_surplus(job: Job, now: float) -> Job:
-    """Return the job in which the last members of its round are spares, if an operator wants fewer nodes."""
+    """Take the seats of the members with the highest group ranks, until at most `spec.wanted_nodes` are left. Those
+    nodes become spares. This follows an operator's request for fewer nodes."""
     if job.round is None:
         return job
     seated = [seat.uid for seat in job.round.seats if seat.uid not in job.round.given_up]
@@ -89,25 +93,27 @@ def give_up_surplus(job: Job, now: float) -> Job:
 
 
 def sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> Job:
-    """Return the job in which this node gets no seat until that instant."""
+    """Take the seat of `node`, and keep it from any seat until `until_at`. People are shown the reason `why`."""
     job = give_up_seat(job, node.uid, MembershipEnd.STOPPED)
     return update_node(job, replace(node, cooling_until_at=until_at, sits_out=why), now)
 
 
 def has_succeeded(job: Job, uid: NodeUid) -> bool:
-    """Return whether the member succeeded in the last round before the round broke. This success is kept.
+    """Return whether all workers of the member `uid` have succeeded in the last round.
 
     Rule "Success is kept": If all workers of a node succeeded before the round broke, this success stands when the node
     leaves or is lost.
     Why: A finished node has nothing left to lose.
     Checked in tests/daemon/unit/core/failures/test_root_cause.py.
+
+    For example, node a finishes and exits while b still evaluates. The round goes on, and the job succeeds when b does.
     """
     return job.round is not None and job.round.ends.get(uid) is MembershipEnd.SUCCEEDED
 
 
 def has_saved(node: Node, round_: Round) -> bool:
-    """Return whether its workers of this round have stopped as agreed. A member that has not heard of the round yet
-    still reports those of an earlier one."""
+    """Return whether the workers of `node` have saved their state and exited in the agreed stop of `round_`. A member
+    that has not received that round yet still reports the workers of an earlier one."""
     group = node.worker_group
     return group is not None and group.round_uid == round_.uid and group.phase is WorkerGroupPhase.DRAINED
 

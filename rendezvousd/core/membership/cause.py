@@ -18,6 +18,8 @@ LONG_AGO_S = 2.0**24
 
 
 class CauseKind(enum.Enum):
+    """The categories of the reasons why a round breaks or a job ends, as in the protocol."""
+
     WORKER_FAILED = "worker failed"
     WORKER_HUNG = "worker hung"
     NODE_LOST = "node lost"

@@ -11,7 +11,7 @@ K = TypeVar("K")
 
 
 class Version(NamedTuple):
-    """One content of a script."""
+    """One version of a training script: the role that runs it, its file name and a digest of its content."""
 
     role: str
     name: str
@@ -19,7 +19,7 @@ class Version(NamedTuple):
 
 
 class ScriptCall(NamedTuple):
-    """A script with its arguments, as digests."""
+    """The command line of a node: its role, and digests of its script and of its arguments."""
 
     role: str
     script: str
@@ -27,7 +27,8 @@ class ScriptCall(NamedTuple):
 
 
 class CensusEntry(NamedTuple):
-    """What one node adds to the census."""
+    """The keys under which one node is counted in the job's `Census`: its version of the script, and its command
+    line."""
 
     version: Version | None = None
     agreed: ScriptCall | None = None  # the members of its last round had this in common
@@ -38,12 +39,14 @@ NO_ENTRY = CensusEntry()
 
 
 class Census(Struct, frozen=True):
+    """How many nodes of a job have each version of a script, and each command line."""
+
     versions: Map[Version, int] = Map()
     agreed: Map[ScriptCall, int] = Map()
     new: Map[ScriptCall, int] = Map()
 
     def moved(self, before: CensusEntry, after: CensusEntry) -> Census:
-        """Return the census after the change of a node."""
+        """Return the counts after one node's entry has changed from `before` to `after`."""
         if before == after:
             return self
         return Census(

@@ -13,7 +13,7 @@ NOT_RUN = "the job has ended, and no node ran this script with these arguments; 
 
 
 class Command(Struct, frozen=True, kw_only=True):
-    """See Command in rendezvous.proto."""
+    """What a launcher runs: its script, its arguments and its working directory. See Command in rendezvous.proto."""
 
     script: str = ""
     arguments: str = ""
@@ -32,7 +32,8 @@ def is_same(one: Command, other: Command) -> bool:
 
 
 def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:
-    """Return one command for each script, without arguments if they differ. Empty: a command is unknown."""
+    """Reduce the commands of a round's nodes to one for each script. Its `arguments` are empty if the nodes differ in
+    them. The result is empty if any node's command is unknown."""
     found: dict[str, Command] = {}
     for command in commands:
         if command is None:
@@ -44,7 +45,8 @@ def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:
 
 
 def was_run(command: Command | None, ran: tuple[Command, ...]) -> bool:
-    """Return whether a round with this `summary` has run the command, in any directory. True if that is unknown."""
+    """Return whether `command` is among the commands `ran`, which `summary` has made of a round. The working directory
+    is ignored. True if either is unknown."""
     return command is None or not ran or any(is_same(replace(command, directory=it.directory), it) for it in ran)
 
 
@@ -65,7 +67,8 @@ def to_continue(commands: Iterable[Command | None]) -> tuple[Command, ...]:
 
 
 def continues(command: Command | None, wanted: tuple[Command, ...]) -> bool:
-    """Return whether the command is one of `to_continue`. True if that is unknown."""
+    """Return whether a launcher with `command` may continue a job whose last round ran the commands `wanted`, which
+    `to_continue` has made. True if either is unknown."""
     if command is None or not wanted:
         return True
     return any(
@@ -77,5 +80,6 @@ def continues(command: Command | None, wanted: tuple[Command, ...]) -> bool:
 
 
 def or_entry(command: Command | None, entry: str) -> Command | None:
-    """Return the command of a node. Stock torchrun reports only one digest of its script and arguments."""
+    """Return `command`, or else a stand-in made from `entry`. Stock torchrun reports only that one digest of its script
+    and arguments."""
     return Command(script=entry) if command is None and entry else command

@@ -42,7 +42,8 @@ def holds_seat(job: Job, node: Node) -> bool:
 
 
 def offer_counts(job: Job, node: Node) -> bool:
-    """Return whether the node's offer is valid for the next round of this job.
+    """Return whether the node's offer to take part in the next round is valid. Its `after` must be the uid of the last
+    sealed round.
 
     It must name the last sealed round as over. An offer that is older, or that was assigned to that round, names an
     earlier one.
@@ -51,6 +52,8 @@ def offer_counts(job: Job, node: Node) -> bool:
     earlier round acts in it: all have ended, or wait inside `rdzv.rounds()` for the next round.
     Why: An old offer would let a worker of an old round meet a new one.
     Checked in tests/daemon/unit/core/membership/test_sealing.py.
+
+    For example, an offer that was made after round 2 is used up by round 3. For round 4, the node must offer again.
     """
     return node.offer is not None and node.leaving is None and node.offer.after == job.watermark.round_uid
 
@@ -64,7 +67,8 @@ def membership_open(job: Job, node: Node) -> bool:
 
 
 def resumes(job: Job, node: Node) -> bool:
-    """Return whether the node's processes belong to the round that the daemon is recovering. They may live."""
+    """Return whether the node's workers belong to the round of an earlier daemon that `job.recovering` describes. They
+    may keep running meanwhile."""
     return (
         job.recovering is not None
         and node.leaving is None
@@ -74,7 +78,8 @@ def resumes(job: Job, node: Node) -> bool:
 
 
 def offer_state(job: Job, node: Node) -> OfferState:
-    """Return the offer state of the node, from its last report and the state of the job."""
+    """Classify the node for the next round, by its last report: RUNNING in the present round, BUSY with workers that
+    must stop, READY with a valid offer, or else UNREADY."""
     if job.running is not None and holds_seat(job, node):
         return OfferState.RUNNING
     if job.recovering is not None and resumes(job, node):
@@ -87,7 +92,8 @@ def offer_state(job: Job, node: Node) -> OfferState:
 
 
 def update_node(job: Job, node: Node, now: float) -> Job:
-    """Return the job with this version of the node, after updating its offer state, its deadline and the counts."""
+    """Store `node` in `job.nodes`, after deriving its offer state and its deadline, and update the job's counts by the
+    difference. The same job is returned if nothing has changed."""
     before = job.nodes.get(node.uid)
     if (counted := _entry(node)) != node.counted:
         node = replace(node, counted=counted)
@@ -113,7 +119,7 @@ def _entry(node: Node) -> CensusEntry:
 
 
 def drop_node(job: Job, uid: NodeUid) -> Job:
-    """Return the job without the node; the same job if it has no such node."""
+    """Remove the node `uid` from `job.nodes` and from the job's counts. An unknown uid changes nothing."""
     node = job.nodes.get(uid)
     if node is None:
         return job
@@ -124,8 +130,8 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
 
 
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
-    """Return the job with the offer states of all nodes derived again. Looks at every node. `silence_s`: after this
-    time a silent node is lost, if that is longer than a lease."""
+    """Derive the offer state and the deadline of every node again, and all counts, as after a round has begun or
+    broken. `silence_s`: after this time a silent node is lost, if that is longer than a lease."""
     scan_at, domains, size = None, job.domains, job.spec.segment_size
     if size and not domains.nodes:  # as in a job that was just read
         domains = shape.count(job.nodes.values(), size)
@@ -142,12 +148,13 @@ def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
 
 
 def recount(job: Job) -> NodeCounts:
-    """Return the counts, computed from all nodes. For checks."""
+    """Count all nodes from scratch, so that tests can compare the result with `job.counts`."""
     return _count(job.nodes.values())
 
 
 def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
-    """Return when the workers of this node must be gone if their stop begins now. `silence_s`: as in `recompute`."""
+    """Return the deadline for the workers of `node` to be gone, if their stop begins now: its stop grace, its health
+    checks, and a lease or `silence_s`, whichever is longer."""
     lease_s = pace(job.spec.timing, len(job.nodes)).lease_s
     return now + node.spec.stop_grace_s + _check_s(node) + max(lease_s, silence_s)
 
@@ -158,8 +165,11 @@ def _check_s(node: Node) -> float:
 
 
 def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_s: float = 0.0) -> Node:
-    """Return the node with its derived fields. `restart` starts its deadline again even if its offer state is the same.
-    A silent node is lost before its deadline, because its loss may be the root cause."""
+    """Return `node` with `offer_state`, `member`, `unfit`, `is_outside` and `due_at` computed for this job. `restart`
+    starts its deadline again even if its offer state is the same. `silence_s`: as in `recompute`.
+
+    A silent node is lost before its deadline, because its loss may be the root cause.
+    """
     new, member = offer_state(job, node), holds_seat(job, node)
     if node.health is not None or node.unfit:
         why = "" if new is OfferState.RUNNING else unfit(node.health, job.distrusted)
@@ -183,7 +193,7 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
 
 
 def _counted_in(node: Node) -> tuple[str, ...]:
-    """Return the fields of its job's NodeCounts that count this node."""
+    """Return the names of the counters in `job.counts` that include this node, such as "usable" and "members"."""
     fields = _counted_in_part(node)
     return tuple(name for name in fields if name in _OF_ALL) if node.spec.is_service else fields
 
@@ -191,7 +201,8 @@ def _counted_in(node: Node) -> tuple[str, ...]:
 def _moved_part(
     job: Job, parts: Map[Part, NodeCounts], node: Node, before: Node | None, after: Node | None
 ) -> Map[Part, NodeCounts]:
-    """Return the counts of all parts after the change of this node. None: it is not in the job."""
+    """Update the counts of the role or the service of `node`, which has changed from `before` to `after`. None stands
+    for a node that is not in the job. Jobs without roles and services keep no such counts."""
     if not node.spec.is_service and not job.lineup.roles:
         return parts
     counts = parts.get(node.spec.part, NodeCounts())
@@ -200,7 +211,7 @@ def _moved_part(
 
 
 def _counted_in_part(node: Node) -> tuple[str, ...]:
-    """Return the fields that count this node among those with its part."""
+    """Return the names of the `NodeCounts` counters that include this node among the nodes of its role or service."""
     state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
     fields = ["usable"] if usable else []
     if member:
@@ -231,12 +242,14 @@ def _returns(node: Node) -> bool:
 
 @functools.lru_cache(maxsize=256)
 def _changes(before: tuple[str, ...], after: tuple[str, ...]) -> tuple[tuple[str, int], ...]:
-    """Return by how much each field changes. Most nodes of a job make the same change."""
+    """Return each counter with +1 or -1, for a node that was in the counters `before` and is now in `after`. It is
+    cached, because most nodes of a job make the same change."""
     return tuple((name, 1 if name in after else -1) for name in set(before) ^ set(after))
 
 
 def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeCounts:
-    """Return the counts after the change of a node. None: it is not in the job."""
+    """Return `counts` after one node has changed from `before` to `after`. None stands for a node that is not in the
+    job."""
     changes = _changes(() if before is None else _counted_in(before), () if after is None else _counted_in(after))
     failing = counts.failing
     if before is not None and before.health is not None:

@@ -19,7 +19,7 @@ from rendezvousd.core.round import Round
 
 
 def succeed(job: Job, now: float) -> Job:
-    """Return the job, ended as succeeded if every node that trains in the running round has succeeded."""
+    """End the job as succeeded if every node that trains in the running round has succeeded."""
     round_ = job.running
     if round_ is None or round_.done < len(round_.seats):
         return job
@@ -27,12 +27,16 @@ def succeed(job: Job, now: float) -> Job:
 
 
 def succeed_late(job: Job, uid: NodeUid, now: float) -> Job:
-    """Return the job after a report of this node, ended as succeeded if only that success was missing.
+    """End the job as succeeded although its last round broke, if the node `uid` has just reported the last missing
+    success.
 
     Rule "Late success": If a round broke because members were lost or because of a service, and all workers that train
     turn out to have succeeded, the job has succeeded. This holds until the next round is sealed.
     Why: Another round would train again, and overwrite the final model.
     Checked in tests/daemon/sim/test_silence.py.
+
+    For example, a node is cut off and counts as lost while its workers finish. It then returns, and reports their
+    success.
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.cause is None or round_.uid != job.watermark.round_uid:
@@ -57,9 +61,9 @@ def _succeeded(job: Job, round_: Round, now: float) -> Job:
 
 
 def backdate(before: Job, job: Job, silent_s: float | None) -> Job:
-    """Return the job that has just ended without a report of a node. If its nodes are dead, the end counts from their
-    last message, so that launchers that were started since do not receive it. `silent_s`: of the node whose loss has
-    ended the job; None: a timer or an operator has."""
+    """Date the end of a job back to the last message of its nodes, if they were dead when it ended. A launcher that was
+    started since then begins a new job, and does not receive that outcome. `before`: the job before the event.
+    `silent_s`: of the node whose loss has ended the job; None: a timer or an operator has ended it."""
     ending = job.ending
     if ending is None or before.ending is not None:
         return job
@@ -71,7 +75,7 @@ def backdate(before: Job, job: Job, silent_s: float | None) -> Job:
 
 
 def too_few_due_at(job: Job) -> float | None:
-    """Return when a job with fewer than min_nodes fails, or None while there are enough.
+    """Return when the join timeout fails a job that has fewer than `min_nodes`, or None while it has enough.
 
     None also while the root cause of the last break is not fixed: no job ends before it is known.
     """
@@ -81,7 +85,7 @@ def too_few_due_at(job: Job) -> float | None:
 
 
 def note_short(job: Job, now: float) -> Job:
-    """Return the job with `short_at` set or cleared."""
+    """Start the join timeout by setting `job.short_at` if too few nodes are usable for a round, or clear it."""
     short = job.gathering and job.recovering is None and shape.is_short(job)
     if short == (job.short_at is not None):
         return job
@@ -97,7 +101,8 @@ def may_exit_at(job: Job) -> float | None:
 
 
 def let_go(job: Job, now: float) -> Job:
-    """Return the job in which nodes may exit, once all have read the outcome or a lease has passed.
+    """Set `job.ending.may_exit`, which lets the nodes of an ended job exit, once all have read the outcome or a lease
+    has passed.
 
     Rule "End in two steps": Nodes exit when all have received the outcome, or after one lease.
     Why: All consoles and exit codes must agree.
@@ -127,12 +132,13 @@ def outcome_was_read_at(job: Job) -> float | None:
 
 
 def conclude(job: Job, ending: Ending, now: float) -> Job:
-    """Return the job with this end. All its waits are over."""
+    """End the job with `ending`, clear its waits, and derive the states of all nodes again."""
     return recompute(job.with_ending(ending), now)
 
 
 def _programs_of(job: Job, round_: Round) -> frozenset[tuple[str, str, str]]:
-    """Return `Ending.programs` for a round that has succeeded."""
+    """Return the name, the content digest and the folder of each script that has succeeded in `round_`, for
+    `Ending.programs`. Empty: that of some member is unknown."""
     programs = [job.nodes[seat.uid].program for seat in round_.seats if seat.uid in job.nodes]
     known = set(filter(None, programs))
     found = ((it.name, content, it.folder) for it in known for content in (it.first_content, *round_.scripts))

@@ -11,7 +11,8 @@ CONSEQUENCES = frozenset(("memory", "exit"))
 
 
 def unfit(health: Health | None, distrusted: frozenset[str]) -> str:
-    """Return why a node gets no seat. Empty: it is fit.
+    """Return the texts of the failed health checks that keep a node from a seat. Checks in `distrusted` are ignored.
+    Empty: the node is fit.
 
     Rule "Health gate": A node with a proven fault of one of the job's GPUs gets no seat until it passes its checks.
     Why: A broken GPU would fail one round after the other.

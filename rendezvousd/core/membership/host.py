@@ -8,7 +8,8 @@ from msgspec import Struct
 
 
 class SitOut(enum.Enum):
-    """Why a node gets no seat for a while."""
+    """Why a node gets no seat for a while: it could not reach its peers, or its workers keep failing or do not
+    start."""
 
     UNREACHABLE = "unreachable"
     FAILING = "failing"
@@ -27,7 +28,8 @@ class SitOut(enum.Enum):
 
 
 class HostKey(Struct, frozen=True, array_like=True, order=True):
-    """The key of a record. The name only separates launchers that share a machine; see bad_hosts.inherit."""
+    """The host under which the fault ledger files a node's faults. The node's `name` only separates launchers that
+    share a `machine`; see bad_hosts.inherit."""
 
     name: str
     machine: str = ""  # empty: unknown

@@ -37,5 +37,6 @@ class JobSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def unit(self) -> int:
-        """The number of nodes by which the sizes of rounds differ."""
+        """The number of nodes that each round's size must be a multiple of, by `--node-multiple` and
+        `--segment-size`."""
         return math.lcm(self.node_multiple, self.segment_size or 1)

@@ -29,7 +29,8 @@ KEPT = 3 / 4
 
 
 class Pace(Struct, frozen=True):
-    """The intervals that a node receives, in seconds."""
+    """How often a node must send a heartbeat, how long its lease lasts, and its longest pause between two attempts to
+    connect, in seconds."""
 
     heartbeat_s: float
     lease_s: float
@@ -37,7 +38,7 @@ class Pace(Struct, frozen=True):
 
 
 def pace(timing: Timing, nodes: int) -> Pace:
-    """Return the pace for a daemon that serves `nodes` nodes in all.
+    """Return the heartbeat interval and the lease for a daemon that serves `nodes` nodes in all.
 
     With more than 1,000 nodes the interval grows, so that all together send 1,000 messages a second. The lease grows
     with it. Reconnects are spread over a millisecond for each node, because a stream costs the daemon a fraction of
@@ -52,7 +53,8 @@ def pace(timing: Timing, nodes: int) -> Pace:
 
 
 def pause_s(timing: Timing, times: int) -> float:
-    """Return how long a node sits out that has sat out `times` times in a row before, in seconds."""
+    """Return how long a failing node gets no seat, in seconds: `timing.cooldown_s`, doubled for each of the `times`
+    that it has just sat out, up to `timing.cooldown_max_s`."""
     return min(timing.cooldown_s * 2.0 ** min(max(0, times), DOUBLINGS_MAX), timing.cooldown_max_s)
 
 
@@ -95,7 +97,8 @@ def worker_lease_min_s(timing: Timing, takeover_s: float) -> float:
 
 
 def timing_with_worker_lease(timing: Timing, takeover_s: float) -> Timing:
-    """Return the timing with a lease that is long enough. A lease that was too short is rounded up to whole seconds."""
+    """Return `timing` with a lease that outlasts a failover of `takeover_s`, so that `--on-daemon-loss=stop` kills no
+    workers during one. A lease that was too short is rounded up to whole seconds."""
     least_s = worker_lease_min_s(timing, takeover_s)
     if timing.lease_s > least_s:
         return timing

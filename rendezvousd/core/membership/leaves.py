@@ -15,12 +15,16 @@ from rendezvousd.core.settings import Limits
 
 
 def leave(job: Job, uid: NodeUid, departure: Departure, limits: Limits, now: float) -> Job:
-    """Return the job in which the node leaves: it gives up its seat at once, and the job waits for its processes.
+    """Begin the departure of the node `uid`. It gives up its seat at once, which breaks a round that still needs it. It
+    stays in `job.nodes` until its workers are gone, and then moves to `job.gone`.
 
     Rule "Leaving is a state": A node that leaves gives up its seat at once. The daemon waits until its workers are
     gone, and does not admit this launcher again.
     Why: A late heartbeat would bring the node back.
     Checked in tests/daemon/unit/core/failures/test_root_cause.py.
+
+    For example, a launcher gets SIGTERM and reports `leaving`. The other members stop at once, but the next round waits
+    until this node reports that no worker is alive.
     """
     node = job.nodes.get(uid)
     if node is None:
@@ -40,14 +44,16 @@ def leave(job: Job, uid: NodeUid, departure: Departure, limits: Limits, now: flo
 
 
 def depart(job: Job, uid: NodeUid, end: MembershipEnd, limits: Limits) -> Job:
-    """Return the job without the leaving node. The node is remembered and never admitted again."""
+    """Finish the departure of a leaving node: record `end` for its membership, and move it to `job.gone`, so that it is
+    never admitted again."""
     leaving = job.nodes[uid].leaving
     assert leaving is not None
     return block(end_membership(job, uid, end), uid, leaving, limits)
 
 
 def is_still_busy(job: Job, report: NodeReport) -> bool:
-    """Return whether workers of the last round live on a node that is gone: it was lost while it left."""
+    """Return whether a node in `job.gone` reports live workers of the last round. That happens if it was lost while it
+    left."""
     round_, worker_group = job.round, report.worker_group
     if job.ending is not None or round_ is None or report.uid not in round_.index or worker_group is None:
         return False
@@ -55,7 +61,8 @@ def is_still_busy(job: Job, report: NodeReport) -> bool:
 
 
 def take_back(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the job in which this node leaves again, so that the next round waits for its workers."""
+    """Move the reporting node from `job.gone` back to `job.nodes`, still leaving, so that the next round waits until
+    its workers have ended."""
     leaving = job.gone[report.uid]
     node = Node(uid=report.uid, name=report.name, arrival=job.arrivals, spec=report.spec, leaving=leaving)
     return update_node(replace(job, gone=job.gone.delete(report.uid), arrivals=job.arrivals + 1), node, now)

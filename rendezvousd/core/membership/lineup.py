@@ -14,7 +14,8 @@ from rendezvousd.core.membership.command import Command, is_same
 
 
 class Part(NamedTuple):
-    """What a node does in its job. A spare replaces only a node with the same part."""
+    """What a node does in its job: it trains with a role, or runs a named service. A spare replaces only a node with
+    the same part."""
 
     is_service: bool
     name: str  # of the service, or of the role
@@ -24,7 +25,8 @@ class Part(NamedTuple):
 
 
 class Lineup(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A job with one command and no services has the defaults. Records contain these fields."""
+    """The services and the roles that each round of a job must have. A job with one command and no services has the
+    defaults. Records contain these fields."""
 
     needs: tuple[Need, ...] = ()
     roles: tuple[str, ...] = ()  # of its first round, if they run different commands
@@ -33,7 +35,7 @@ class Lineup(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def minimums(self) -> dict[Part, int]:
-        """The number of nodes of each part without which no round forms."""
+        """The least number of nodes that a round needs of each service and of each role."""
         services = {Part(True, need.service): need.count for need in self.needs}
         return services | {Part(False, role): 1 for role in self.roles}
 
@@ -42,7 +44,8 @@ PLAIN = Lineup()
 
 
 def with_roles(lineup: Lineup, members: Sequence[tuple[str, Command | None]]) -> Lineup:
-    """Return the lineup after a first round. `members`: the role and the command of its nodes, by group rank.
+    """Fix the roles of a first round in the lineup, if they run different commands. Later rounds must then have the
+    same roles. `members`: the role and the command of each node, by group rank.
 
     Roles with one command stay free, because launch scripts also use `--role` to put the host's name into logs.
     """
@@ -55,7 +58,8 @@ def with_roles(lineup: Lineup, members: Sequence[tuple[str, Command | None]]) ->
 
 
 def within_places(places: Sequence[str], nodes: Mapping[str, int]) -> int | None:
-    """Return how many of these nodes, counted by role, find a place. None: they fill all, so any role may add more."""
+    """Return how many group ranks can be filled. `places` has the role that each group rank needs, and `nodes` the
+    number of nodes with each role. None: all can be filled, so any role may add more nodes."""
     filled = sum(min(count, nodes[role]) for role, count in Counter(places).items())
     return filled if filled < len(places) else None
 

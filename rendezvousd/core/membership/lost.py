@@ -15,7 +15,8 @@ from rendezvousd.core.membership.state import MembershipEnd
 
 
 def note_lost(job: Job, now: float) -> Job:
-    """Return the job with `lost_at` set if its last node is gone and members were lost by silence."""
+    """Set `job.lost_at` if the last node is gone and members were lost by silence. The job is then kept for their
+    return."""
     if job.nodes or job.lost_at is not None or job.ending is not None or job.round is None:
         return job
     if not any(end is MembershipEnd.LOST for end in job.round.given_up.values()):
@@ -24,23 +25,28 @@ def note_lost(job: Job, now: float) -> Job:
 
 
 def may_return(job: Job, now: float) -> bool:
-    """Return whether the job is kept for its lost nodes and for others that continue it.
+    """Return whether all nodes of the job were lost less than `recovery_max_s` ago, so that they or their replacements
+    may still continue it.
 
     Rule "Lost nodes": If all nodes of a job are silent or lost, the job stays theirs for a minute.
     Why: They may be cut off from the daemon only, and their workers still train.
     Checked in tests/daemon/unit/core/membership/test_lost.py.
+
+    For example, a switch between all nodes and the daemon restarts. The nodes return with their workers, and find their
+    job.
     """
     return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_max_s
 
 
 def expected(job: Job, now: float) -> bool:
-    """Return whether a job of another submission must also wait for the lost nodes."""
+    """Return whether all nodes of the job were lost less than `recovery_s` ago. A new submission with the same run id
+    must wait meanwhile."""
     return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_s
 
 
 def admitted(job: Job, uid: NodeUid, name: str, now: float) -> Job:
-    """Return the job before this node is admitted. A lost member, or its replacement by name, ends the wait. Another
-    node starts the wait."""
+    """Update the wait for a job's lost nodes before the node `uid` is admitted. A lost member, or a launcher with its
+    `name`, ends the wait. Any other node sets `job.hold_until_at`, and gets no round before then."""
     if job.lost_at is None or job.round is None:
         return job
     if uid in job.round.index or name in _lost_names(job):
@@ -51,7 +57,7 @@ def admitted(job: Job, uid: NodeUid, name: str, now: float) -> Job:
 
 
 def release(job: Job, now: float) -> Job:
-    """Return the job with the wait for lost nodes ended, if it is time."""
+    """Clear `job.hold_until_at` once it has passed, so that new nodes may form a round without the lost ones."""
     if job.hold_until_at is None or now < job.hold_until_at:
         return job
     return replace(job, hold_until_at=None)

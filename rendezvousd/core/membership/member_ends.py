@@ -83,7 +83,8 @@ def _end(node: Node, round_uid: RoundUid, latest_uid: RoundUid, *, leaves: bool)
 def _failures(
     job: Job, node: Node, worker_group: WorkerGroupStatus, before: WorkerGroupStatus | None, now: float
 ) -> Job:
-    """Add the failures that the node did not report before. One of a victim comes again if a peer has then finished."""
+    """Add a cause to the round for each failure in `worker_group` that the previous report `before` lacked. A secondary
+    failure is restated if its node has since learned that a peer had finished."""
     reported = {f.rank: f.kind for f in before.failures} if before is not None else {}
     for failure in worker_group.failures:
         if failure.kind == ALONE and reported.get(failure.rank) == "":
@@ -110,7 +111,8 @@ def _failures(
 def _troubles(
     job: Job, node: Node, worker_group: WorkerGroupStatus, before: WorkerGroupStatus | None, now: float
 ) -> Job:
-    """Add the cause if the round's bootstrap store has died or the node cannot reach it."""
+    """Break the round if `node` newly reports that the round's bootstrap store has died, or that it cannot reach that
+    store."""
     if worker_group.store_lost and not (before is not None and before.store_lost):
         text = f"the bootstrap store on node {node.name} died"
         job = add_cause(job, Cause(kind=CauseKind.STORE_LOST, at=now, text=text, uid=node.uid, name=node.name), now)
@@ -124,7 +126,8 @@ def _troubles(
 
 
 def _why_apart(job: Job, node: Node) -> str:
-    """Return why this node may not reach the master of the round."""
+    """Return the likely reason why `node` cannot reach the bootstrap store on group rank 0, such as a firewall or
+    Docker's bridge, for people."""
     assert job.round is not None
     master, address = job.round.master, job.round.seat_of(node.uid).address
     other = job.nodes.get(master.uid)
@@ -158,14 +161,14 @@ def _ended_alone(job: Job, node: Node, now: float) -> Job:
 
 
 def worker_failed(node: Node, failure: Failure, at: float) -> Cause:
-    """Return the cause for a failed worker."""
+    """Return the `Cause` for `failure` on `node`, with a text such as "rank 3 on gpu-1 exited with code 1"."""
     who = node.spec.part if node.spec.is_service else f"rank {failure.rank}"
     text = f"{who} on {node.name} {describe_end(failure)}"
     return Cause(kind=CauseKind.WORKER_FAILED, at=at, text=text, uid=node.uid, name=node.name, failure=failure)
 
 
 def cure_for_shared(address: str) -> str:
-    """Return what to do if nodes on several hosts have this address."""
+    """Return the advice for a user whose nodes on several hosts all announce `address`."""
     if may_be_docker(address):
         return f"this may be Docker's bridge, so {HOST_NETWORK}"
     return "give each its own --local-addr, or none"

@@ -33,7 +33,8 @@ NodeUid = NewType("NodeUid", str)
 
 
 class NodeSpec(Struct, frozen=True, kw_only=True, gc=False):
-    """Options that may differ between nodes."""
+    """The options of one launcher that may differ between the nodes of a job, such as its number of workers
+    (`slots`)."""
 
     slots: int = 1
     role: str = ""  # of a service, its name
@@ -82,7 +83,7 @@ class Assignment(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class WorkerGroupStatus(Struct, frozen=True, kw_only=True, gc=False):
-    """The one round that a node's processes belong to, or belonged to."""
+    """The state of a node's worker processes, and the one round that they belong or belonged to."""
 
     round_uid: RoundUid
     round: int
@@ -96,7 +97,8 @@ class WorkerGroupStatus(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Offer(Struct, frozen=True, kw_only=True, gc=False):
-    """A node's promise that no process on it acts in `after` or an earlier round, and that this store is new."""
+    """A node's offer to take part in the next round. It promises that none of its processes acts in the round `after`
+    or an earlier one, and has the address of a new bootstrap store."""
 
     offer_id: str
     after: RoundUid
@@ -109,7 +111,7 @@ NO_PROMISE = StopPromise(0)
 
 
 class Drain(Struct, frozen=True):
-    """A node wants to leave after an agreed stop."""
+    """A node's request to leave its job, after all workers have stopped at the same step and saved their state."""
 
     reason: str
     grace_s: float  # for the workers to save their state
@@ -155,7 +157,7 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_alone(self) -> bool:
-        """Whether its job has one node, whose workers may live without a daemon."""
+        """Whether the node's job can have no other node or service, and its workers go on without a daemon."""
         has_peers = self.job_spec.max_nodes > 1 or self.needs or self.spec.is_service
         return not has_peers and self.job_spec.on_daemon_loss is OnDaemonLoss.CONTINUE
 
@@ -239,19 +241,21 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def program(self) -> Program | None:
-        """What is compared with the other nodes. None: nothing."""
+        """The name and the content of the node's script, to compare with the other nodes. None: unknown, or the user
+        allows it to differ."""
         program = None if self.work is None else self.work.program
         return None if program is None or program.is_free else program
 
     @property
     def call(self) -> ScriptCall | None:
-        """None: its arguments are unknown, or may differ from those of the others."""
+        """The node's role, script and arguments, to compare with the other nodes. None: its arguments are unknown, or
+        may differ."""
         command = self.command
         return ScriptCall(self.spec.role, command.script, command.arguments) if command and command.arguments else None
 
     @property
     def key(self) -> HostKey:
-        """The key of its record in the ledger."""
+        """The key under which the fault ledger files the faults of this node's host."""
         return HostKey(self.name, self.machine)
 
     @property
@@ -260,10 +264,12 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def gets_ready(self) -> bool:
-        """Whether it lacks workers, and can start them without a round."""
+        """Whether the node is starting replacements for its missing workers, which it does without a seat while the
+        others train."""
         return self.work is not None and self.work.late_seat is not None and not self.work.late_seat.is_ready
 
     @property
     def domain(self) -> str:
-        """The name of the nodes that are well connected with it; empty: unknown."""
+        """The name of the node's group of well connected hosts: its NVLink domain, or else its topology label. Empty:
+        unknown."""
         return (self.health is not None and self.health.domain) or self.spec.topology

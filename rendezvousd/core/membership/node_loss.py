@@ -1,11 +1,11 @@
 """Nodes that stop taking part without leaving (Bounded waits).
 
 A *lost* node has no lease, and may return. An *overdue* node is attached, but has missed the limit of a wait. A node
-that is *gone* has left for good: report.py keeps its tombstone.
+that is *gone* has left for good: `job.gone` has its tombstone.
 
     from      when                                  to        its seat                can this launcher return?
     attached  its stream breaks                     attached  kept, without an offer  within the reconnect grace
-    attached  its lease expires in a running round  silent    kept; see silence.py    as a member
+    attached  its lease expires in a running round  silent    kept; see failures/     as a member
     attached  its lease expires otherwise           lost      given up                as a newcomer
     attached  it has closed its stream for good     lost      given up; round breaks  as a newcomer
     attached  it reports, but misses a limit        overdue   given up in a break     with its next offer
@@ -41,7 +41,9 @@ def stream_broke(job: Job, event: StreamBroke, now: float) -> Job:
 
 
 def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
-    """Return the job without a node whose lease has expired."""
+    """Remove a node whose lease has expired. If it had a seat that the round still needs, the round breaks, with a
+    cause that is dated to the node's last message. The launcher may join again, unless it was leaving or being
+    drained."""
     node = job.nodes.get(event.uid)
     if node is None:
         return job
@@ -81,7 +83,8 @@ def _lost_at(job: Job, node: Node, silent_since: float) -> float:
 
 
 def _remove_lost(job: Job, uid: NodeUid, cause: Cause, now: float) -> Job:
-    """Return the job without the node. `cause` breaks the round if the node had a seat.
+    """Drop the lost node `uid`, and mark its membership as LOST. `cause` breaks the round if the node still had its
+    seat.
 
     A member that sat out or was overdue counts as lost too, so that the job is kept for its return (Lost nodes).
     """
@@ -95,13 +98,17 @@ def _remove_lost(job: Job, uid: NodeUid, cause: Cause, now: float) -> Job:
 
 
 def give_up_overdue(job: Job, now: float) -> Job:
-    """Return the job after giving up every wait that has expired. Looks at every node, but only when one is due.
+    """Give up each node that has missed its deadline `due_at`, and end each pause that is over. It looks at every node,
+    but only when `job.scan_at` has come.
 
     Rule "Bounded waits": Every wait for a node has a limit. At the limit the node gives up its seat.
     Why: One hung node must not stop the others.
     Checked in tests/daemon/unit/core/membership/test_sealing.py.
 
     A node has its `--shutdown-timeout` and a lease to stop its workers, and then `--offer-timeout` to be ready.
+
+    For example, a worker in uninterruptible sleep survives SIGKILL, and its node keeps reporting it. The next round
+    forms without that node.
     """
     if job.scan_at is None or now < job.scan_at:
         return job
@@ -118,6 +125,8 @@ def give_up_overdue(job: Job, now: float) -> Job:
 
 
 def give_up(job: Job, node: Node, now: float) -> Job:
+    """Mark `node` as overdue and take its seat, so that the next round does not wait for it. A node that keeps its
+    workers on purpose gets a new deadline instead."""
     if is_waited_for(job, node):
         return wait_again(job, node, now)
     if job.ending is None:
@@ -129,8 +138,8 @@ def give_up(job: Job, node: Node, now: float) -> Job:
 
 
 def _lose_drained(job: Job, node: Node, cause: Cause, limits: Limits, now: float) -> Job:
-    """Return the job without this drained node, which was lost before it had left, and does not return. `cause`: the
-    loss."""
+    """Move a node to `job.gone` that was lost while it was being drained. `cause`, its loss, is added to the round
+    unless its membership had ended."""
     round_ = job.round
     if node.leaving is None:
         node = replace(node, leaving=node.drain)
@@ -141,7 +150,8 @@ def _lose_drained(job: Job, node: Node, cause: Cause, limits: Limits, now: float
 
 
 def is_waited_for(job: Job, node: Node) -> bool:
-    """Return whether the next round waits for this node without a deadline. Its launcher has the limits."""
+    """Return whether the next round waits for `node` beyond its deadline, because it keeps its workers on purpose: one
+    is busy, or rescues its step. Its launcher enforces the limits."""
     work, group = node.work, node.worker_group
     if work is None or node.offer_state is not OfferState.BUSY or job.ending is not None:
         return False
@@ -150,5 +160,5 @@ def is_waited_for(job: Job, node: Node) -> bool:
 
 
 def wait_again(job: Job, node: Node, now: float) -> Job:
-    """Return the job in which the time for this node's stop begins now."""
+    """Give `node` a new deadline for stopping its workers, as if their stop began now."""
     return update_node(job, replace(node, due_at=stop_due_at(job, node, now)), now)

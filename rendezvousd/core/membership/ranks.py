@@ -18,7 +18,8 @@ from rendezvousd.core.round import Round
 
 
 def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node]) -> list[Node]:
-    """Return the nodes by group rank.
+    """Return the nodes of the next round in the order of their group ranks. `survivors` had a seat in the round `last`,
+    and `newcomers` had none.
 
     A survivor keeps its rank if the new round still has it. Rank 0 goes to a survivor, so that data that only rank 0
     has is not lost, unless its own host returns, which also hosts the daemon. A newcomer with the name of a node that
@@ -30,6 +31,9 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
     returns, or the survivors have shards in their memory and a newcomer can take it.
     Why: Data loaders and checkpoints are often tied to a rank.
     Checked in tests/daemon/unit/core/membership/test_ranks.py.
+
+    For example, a, b, c and d had the group ranks 0 to 3, and b is lost. With the spare e, the order is a, e, c, d.
+    Without a spare, it is a, d, c.
     """
     size = len(survivors) + len(newcomers)
     if last is None:
@@ -58,8 +62,9 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
 
 
 def in_places(roles: Sequence[str], last: Sequence[Seat], nodes: Sequence[Node], *, keeps_first: bool) -> list[Node]:
-    """Return the nodes in such an order that they have these roles. Within a role, a node takes its place in the last
-    round, or that of its name, or its present one. `keeps_first`: the first node stays first if its role is right."""
+    """Reorder `nodes` so that the node at each position has the role that `roles` has there. Within a role, a node
+    prefers its position in the seats `last`, then that of a seat with its name, then its present one. `keeps_first`:
+    the first node stays first if its role is right."""
     by_uid = {seat.uid: at for at, seat in enumerate(last)}
     by_name = {seat.name: at for at, seat in enumerate(last)}
     wishes = [(0, nodes[0])] if keeps_first else []
@@ -77,8 +82,11 @@ def in_places(roles: Sequence[str], last: Sequence[Seat], nodes: Sequence[Node],
 
 
 def assign_ranks(nodes: Sequence[Node], after: Sequence[Seat] = ()) -> tuple[Seat, ...]:
-    """Return the seats of nodes that are given by group rank. Every node must have an offer. `after`: the seats whose
-    numbers these continue."""
+    """Give each of `nodes`, which are in the order of their group ranks, a `Seat` with its global and role ranks. Every
+    node must have an offer. `after`: the seats whose numbers these continue.
+
+    For example, two nodes with 8 workers each get the first ranks 0 and 8.
+    """
     role_size: dict[str, int] = defaultdict(int)
     for node in nodes:
         role_size[node.spec.role] += node.spec.slots
@@ -116,6 +124,9 @@ def choose(last: Sequence[Seat], survivors: Sequence[Node], newcomers: Sequence[
     Rule "Same domain": A free seat goes to a node with the name of its last holder, or else to one from its domain.
     Why: Neighbouring ranks exchange the most data.
     Checked in tests/daemon/unit/core/membership/test_shape.py.
+
+    For example, gpu-3 of rack A is lost. A new launcher named gpu-3 gets its seat, or else a spare in rack A, or else
+    the first spare.
     """
     if len(newcomers) <= seats:
         return list(newcomers)
@@ -143,7 +154,8 @@ def _take_first(places: list[Node | None]) -> Node:
 def _seat_successors(
     last: Round, places: list[Node | None], newcomers: Sequence[Node], key: Callable[[Node | Seat], str]
 ) -> list[Node]:
-    """Give free seats to newcomers that have the same key as their last holders. Return the other newcomers."""
+    """Fill the empty entries of `places` with newcomers that have the same `key`, a name or a domain, as the holder of
+    that group rank in `last`. Return the newcomers that are left."""
     free: dict[str, list[int]] = defaultdict(list)
     for rank, node in enumerate(places):
         if node is None and rank < len(last.seats):
@@ -174,7 +186,8 @@ def _first_order(nodes: Sequence[Node], size: int) -> list[Node]:
 
 
 def _place(node: Node) -> tuple[object, ...]:
-    """Return a sort key that keeps domains together. Within an NVLink domain, the scheduler's label still counts."""
+    """Return a sort key that gives the nodes of one NVLink domain neighbouring ranks. Within a domain, the topology
+    label decides."""
     return (node.health.domain if node.health is not None else ""), *natural(node.spec.topology)
 
 
@@ -186,8 +199,8 @@ def natural(label: str) -> tuple[tuple[str | int, ...], str]:
 
 
 def unmet_wishes(nodes: Sequence[Node], newcomers: Collection[NodeUid]) -> str:
-    """Return which requests of newcomers could not be met, and which names are used twice, for people. `nodes` are all
-    nodes of the round, by group rank. Empty: there are none."""
+    """Return a warning about newcomers that did not get their `--node-rank`, and about node names that are used twice.
+    `nodes` are all nodes of the round, by group rank. Empty: there are none."""
     asked: dict[int, list[Node]] = defaultdict(list)
     named: dict[str, list[Node]] = defaultdict(list)
     for node in nodes:
@@ -202,7 +215,8 @@ def unmet_wishes(nodes: Sequence[Node], newcomers: Collection[NodeUid]) -> str:
 
 
 def _unmet(nodes: Sequence[Node], rank: int, asked: Sequence[Node]) -> str:
-    """Return why this rank went to another node. Empty: the request was met."""
+    """Return why the nodes `asked` did not all get the group rank `rank`, which they requested with `--node-rank`.
+    Empty: the request was met."""
     wanted = f"{_names(asked)} asked for --node-rank={rank}"
     if rank >= len(nodes):
         return f"{wanted}, but there are only {len(nodes)} nodes"

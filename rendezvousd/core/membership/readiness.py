@@ -12,7 +12,8 @@ from rendezvousd.core.round import Round
 
 
 def state_of(job: Job, round_: Round, seat: Seat) -> ServiceState:
-    """Return what is known of this service in this round."""
+    """Return whether the service in `seat` is ready in `round_`, and what it has printed. A report about another round
+    shows only whether it has a check."""
     node = job.nodes.get(seat.uid)
     state = None if node is None or node.work is None else node.work.service
     if state is None:
@@ -21,7 +22,8 @@ def state_of(job: Job, round_: Round, seat: Seat) -> ServiceState:
 
 
 def unready(job: Job, round_: Round) -> Iterator[Seat]:
-    """Yield the services that the trainers wait for. One that this daemon has not heard yet may have a check."""
+    """Yield the seats of the services that have not passed their `--ready-command`, for which the trainers wait. So is
+    one that has not reported to this daemon yet, because it may have such a check."""
     for seat in round_.services:
         state = state_of(job, round_, seat)
         node = job.nodes.get(seat.uid)
@@ -30,11 +32,13 @@ def unready(job: Job, round_: Round) -> Iterator[Seat]:
 
 
 def is_awaited(job: Job) -> bool:
+    """Return whether the trainers of the running round wait for a service to be ready."""
     return job.running is not None and any(unready(job, job.running))
 
 
 def awaited(job: Job) -> str:
-    """Return what the trainers of the running round wait for. Empty: nothing."""
+    """Describe the first service that the trainers of the running round wait for, with its age and its last line.
+    Empty: all are ready."""
     round_ = job.running
     if round_ is None or not (seats := list(unready(job, round_))):
         return ""

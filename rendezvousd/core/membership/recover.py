@@ -38,7 +38,8 @@ HOST_RETURNED_S = 1.5
 
 
 def begin(job: Job, watermark: JobWatermark, now: float) -> Job:
-    """Return the job that learns about this round, the last one known, which another daemon sealed."""
+    """Set `job.recovering`, because a node's `watermark` names a round that an earlier daemon has sealed. The job then
+    seals no round until the members of that one have reported, or its window ends."""
     # a new submission continues the numbers of the last job, and no round was formed since
     if watermark.group_size == 0:
         return recompute(job, now)
@@ -49,7 +50,8 @@ def begin(job: Job, watermark: JobWatermark, now: float) -> Job:
 
 
 def with_record(job: Job, stored: Job) -> Job:
-    """Return a job that a returning node has founded again, with the parts of its record that cannot be stale.
+    """Copy the departed nodes and the last cause from `stored`, the job's record in the local backend, into a `job`
+    that a returning node has founded again. The rest of that record may be stale.
 
     Rule "Local state": The default backend takes the state of a live job only from its nodes. From its own record it
     takes the job's past.
@@ -74,7 +76,8 @@ def is_sole_member(report: NodeReport) -> bool:
 
 
 def add_report(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the job with this report recorded, if the node is a member of the round that the job learns about."""
+    """Collect `report` in `job.recovering.reports`, if its node is a member of the earlier daemon's round that the job
+    is recovering."""
     recovery = job.recovering
     if recovery is None:
         return job
@@ -88,7 +91,8 @@ def add_report(job: Job, report: NodeReport, now: float) -> Job:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when the window ends. None if the job learns about no round."""
+    """Return when the job stops waiting for the members of an earlier daemon's round to report. None: it recovers no
+    round."""
     recovery, timing = job.recovering, job.spec.timing
     if recovery is None:
         return None
@@ -107,7 +111,8 @@ def _returned_host(job: Job, recovery: Recovery) -> Node | None:
 
 
 def _host_seat(recovery: Recovery) -> int:
-    """Return the host_seat of the round, as its members reported it."""
+    """Return the group rank, plus 1, of the member that hosted the daemon in the recovered round, as the members report
+    it. 0: none did."""
     groups = (report.worker_group for report in recovery.reports.values())
     seats = (group.assignment.host_seat for group in groups if group is not None and group.assignment is not None)
     return max(seats, default=0)
@@ -121,18 +126,22 @@ def _new_host(job: Job, recovery: Recovery) -> Node | None:
 
 
 def complete(job: Job) -> bool:
-    """Return whether every member of the round has reported."""
+    """Return whether every member of the round in `job.recovering` has reported to this daemon."""
     recovery = job.recovering
     return recovery is not None and 0 < recovery.size <= len(recovery.reports)
 
 
 def adopt(job: Job, now: float) -> Job:
-    """Return the job with the recovered round as its own. Members that did not report are lost.
+    """Rebuild the round of an earlier daemon from the reports in `job.recovering`, and make it `job.round`. If all its
+    members have reported, it runs on. Otherwise it breaks, and the missing members count as lost.
 
     Rule "Recover": A daemon without memory learns the running round from its nodes. It adopts the round if all members
     return within the recovery window.
     Why: The workers must not notice a restart of the daemon.
     Checked in tests/daemon/unit/core/membership/test_recover.py.
+
+    For example, the daemon restarts during round 3 of four nodes. Each reports round 3 with its ranks, and no worker is
+    stopped.
     """
     recovery = job.recovering
     assert recovery is not None
@@ -161,7 +170,8 @@ def adopt(job: Job, now: float) -> Job:
 
 
 def _lineup(job: Job, recovery: Recovery, round_: Round) -> Lineup:
-    """Return the lineup with the roles of this round, if all its members have reported."""
+    """Return the job's lineup with the roles of the recovered `round_`, if all its members have reported and it has no
+    roles yet."""
     if job.lineup.roles or job.spec.segment_size or not complete(job):
         return job.lineup
     reports = (recovery.reports[seat.uid] for seat in round_.seats if seat.uid in recovery.reports)
@@ -178,8 +188,8 @@ def _lost_at(recovery: Recovery, now: float) -> float:
 
 
 def _resume_stopping(job: Job, recovery: Recovery, now: float) -> Job:
-    """Break a round that was already being stopped. Members that failed report it again; otherwise the daemon is the
-    cause."""
+    """Break the recovered round if its members were already stopping their workers and none reports a failure. The
+    cause is then the restart of the daemon."""
     groups = [report.worker_group for report in recovery.reports.values() if report.worker_group is not None]
     if any(group.failures for group in groups) or all(group.phase in GOES_ON for group in groups):
         return job
@@ -266,8 +276,8 @@ def _unknown_seat(rank: int, name: str) -> Seat:
 
 
 def merge_watermark(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the job with the greatest values that this node ever received. Numbers never decrease, and no restart is
-    forgotten.
+    """Raise the job's round number and its count of used restarts to those in `report.watermark`, which the node has
+    from an earlier daemon. So numbers never decrease, and no restart is forgotten.
 
     A later round than the running one was sealed by an earlier daemon. While its other members may return, the job
     waits for them. After that, a node that was away does not stop a round whose members are all here: only the numbers
@@ -293,14 +303,16 @@ def merge_watermark(job: Job, report: NodeReport, now: float) -> Job:
 
 
 def yields_to(job: Job, report: NodeReport, now: float) -> bool:
-    """Return whether this job, which a newcomer founded, must yield to an older job that the reporting node still
-    has."""
+    """Return whether the reporting node belongs to an older job with this run id, which must replace this job. That can
+    happen until `job.provisional_until_at`, if a new launcher has reached a restarted daemon before the nodes of the
+    older job."""
     provisional = now < job.provisional_until_at
     return provisional and report.resumed and report.watermark.round > 0 and report.watermark.job_uid != job.uid
 
 
 def yield_to(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the older job that the reporting node belongs to. It replaces what was formed since."""
+    """Turn this provisional job into the older job of the reporting node: take its uid and its watermark, drop the
+    round that was formed since, and begin to recover the older job's round."""
     job = replace(job, notice=overlap(job, report))
     watermark = replace(report.watermark, round=max(report.watermark.round, job.watermark.round))
     job = worker_lease.wait_for_all(job, now)

@@ -96,7 +96,8 @@ def finish(job: Job, before: Node, report: NodeReport, limits: Limits, now: floa
 
 
 def _promise(job: Job, report: NodeReport) -> StopPromise:
-    """Return the node's promise, if it is a member of the round that runs or is being recovered."""
+    """Return the call of `should_stop()` that the node promises not to pass, if the promise is about the running or
+    recovered round in which it has a seat. Otherwise return NO_PROMISE."""
     round_, worker_group = job.running or job.recovering, report.worker_group
     about_it = round_ is not None and worker_group is not None and worker_group.round_uid == round_.uid
     was_lost = job.running is not None and report.uid in job.running.given_up

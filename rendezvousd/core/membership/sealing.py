@@ -26,12 +26,13 @@ def ready(job: Job) -> int:
 
 
 def largest(job: Job) -> int:
-    """Return how many nodes a round has when all are there."""
+    """Return the size of a full round, which is sealed without a last call."""
     return shape.fit(job, job.spec.wanted_nodes) if job.node_counts else job.spec.wanted_nodes
 
 
 def has_last_call(job: Job, awaited_until_at: float | None) -> bool:
-    """Return whether the next round has a last call: a first round, or one that lacks survivors."""
+    """Return whether the next round waits a little for more nodes although it has enough. A first round does, one with
+    fewer than `min_nodes` survivors, and one for which `awaited_until_at` is set."""
     return job.round is None or job.counts.members < job.spec.min_nodes or awaited_until_at is not None
 
 
@@ -47,6 +48,9 @@ def blocked(job: Job) -> bool:
     Rule "No overlap": No round is sealed while an attached node reports workers that act in an earlier round.
     Why: Two workers with one rank would write to the same files.
     Checked in tests/daemon/unit/core/membership/test_sealing.py.
+
+    For example, a worker on node a fails. Nodes b and c stop their workers and offer again, and a spare is ready too.
+    The round still waits until a has offered again, or has given up its seat.
     """
     return (
         job.recovering is not None
@@ -75,12 +79,15 @@ def awaits_offers(job: Job) -> bool:
 
 
 def expects_survivors(job: Job, now: float) -> bool:
-    """Return whether a first round waits, because the missing nodes may train on from an earlier daemon."""
+    """Return whether the first round of a job on a restarted daemon waits until `job.expects_until_at`, because the
+    missing nodes may still train in a round of the earlier daemon."""
     return job.watermark.round == 0 and now < job.expects_until_at
 
 
 def seal_due_at(job: Job, awaited_until_at: float | None) -> float | None:
-    """Return when the last call ends. None if the next round has none, or waits for something else too."""
+    """Return when the next round is sealed although it is not full, which is the end of its last call. None: it has no
+    last call, or is `blocked`. `awaited_until_at`: no such round is sealed before this instant; None: no node is
+    awaited."""
     if not job.gathering or blocked(job) or not has_last_call(job, awaited_until_at):
         return None
     due_at = max(_last_call_ends_at(job), awaited_until_at or 0.0)
@@ -97,7 +104,8 @@ def _last_call_ends_at(job: Job) -> float:
 
 
 def note_enough(job: Job, now: float) -> Job:
-    """Return the job with `enough_at` set or cleared."""
+    """Set `job.enough_at` when the ready nodes first suffice for a round, and clear it when they do not. The last call
+    counts from that instant."""
     enough = job.gathering and has_enough(job)
     if enough == (job.enough_at is not None):
         return job
@@ -147,7 +155,8 @@ def seal(job: Job, ordered: list[Node], serving: list[Node], notice: str, now: f
 
 
 def _lineup(job: Job, ordered: list[Node], last: Round | None) -> lineup.Lineup:
-    """Return the lineup of the job after it has sealed a round of these nodes."""
+    """Return the job's lineup after it has sealed a round of the nodes `ordered`. A first round fixes the roles, and a
+    larger round extends the role of each group rank."""
     is_first = last is None or not all(seat.slots for seat in last.seats)  # or a new daemon lacks some of its seats
     if is_first and not job.lineup.roles and not job.spec.segment_size:
         return lineup.with_roles(job.lineup, [(node.spec.role, or_entry(node.command, node.entry)) for node in ordered])
@@ -156,7 +165,8 @@ def _lineup(job: Job, ordered: list[Node], last: Round | None) -> lineup.Lineup:
 
 
 def started_until_at(job: Job) -> float | None:
-    """Return the end of the wait for launchers that have not arrived, or are not ready yet.
+    """Return until when the first round waits for launchers that `srun` has started, and that have not arrived or are
+    not ready yet. None: it does not wait for any.
 
     Rule "Started nodes": The first round waits up to ten minutes for the launchers that `srun` has started, unless the
     user has set the last call.

@@ -37,12 +37,15 @@ def choose_members(job: Job, size: int, suspects: Suspects) -> tuple[list[Node],
 
 
 def _trainers(job: Job, able: list[Node], size: int, suspects: Suspects) -> list[Node]:
-    """Return the nodes that train in the next round, by group rank.
+    """Choose up to `size` of the ready nodes `able` to train in the next round, and return them by group rank.
 
     Rule "Roles": If the roles of a first round run different commands, each later round has all of these roles, and no
     spare takes a place of another role. A round with the same roles as the last one has each of them at the same ranks.
     Why: A learner sends its weights from a fixed rank, and no actor can do its work.
     Checked in tests/daemon/unit/core/membership/test_roles.py.
+
+    For example, a first round has a learner at group rank 0 and two actors. If the learner is lost, a spare actor does
+    not replace it.
     """
     last = job.round
     seats = () if last is None else last.seats
@@ -75,7 +78,9 @@ def _services(job: Job, able: list[Node], suspects: Suspects) -> list[Node]:
 
 
 def _chosen(job: Job, last: tuple[Seat, ...], able: list[Node], size: int, suspects: Suspects) -> list[Node]:
-    """Return this number of the nodes, survivors first. If those are too many, the last ones become spares."""
+    """Choose `size` of the nodes `able`: leave out degraded ones that are not needed, take the surviving members, and
+    fill up with newcomers. If the survivors are too many, those with the highest ranks become spares. `last`: the seats
+    of the last round."""
     survivors, candidates = _by_membership(without_degraded(job, able, size, suspects))
     if (round_ := job.round) is not None and len(survivors) > size:
         survivors = sorted(survivors, key=lambda node: round_.index[node.uid])[:size]
@@ -83,17 +88,21 @@ def _chosen(job: Job, last: tuple[Seat, ...], able: list[Node], size: int, suspe
 
 
 def _by_membership(nodes: list[Node]) -> tuple[list[Node], list[Node]]:
-    """Return the survivors and the newcomers."""
+    """Split `nodes` into those that still have a seat of the last round, and the newcomers."""
     return [node for node in nodes if node.member], [node for node in nodes if not node.member]
 
 
 def _without_late(job: Job, able: list[Node], size: int) -> tuple[list[Node], int]:
-    """Return the nodes to choose from, and the size of the round.
+    """Leave out the nodes of `able` that are still replacing workers, if the others can form a round without them.
+    Return the remaining nodes, and the size of the round, which may be less than `size`.
 
     Rule "Late seats": A node that can start its missing workers without a round gets no seat, if a member with all its
     workers has the state, and the others can form a round. It returns without a growth delay when they are ready.
     Why: The others would wait for the whole set-up of a new worker.
     Checked in tests/daemon/unit/core/failures/test_late_seats.py.
+
+    For example, with in-process recovery, a worker of c dies. Nodes a and b train on, and c returns when its new worker
+    is ready.
     """
     others = [n for n in able if not n.gets_ready] if job.counts.holders else able
     if len(others) == len(able) or not any(n.member and n.work is not None and n.work.holds_state for n in others):
@@ -105,14 +114,17 @@ def _without_late(job: Job, able: list[Node], size: int) -> tuple[list[Node], in
 
 
 def without_degraded(job: Job, able: list[Node], size: int, suspects: Suspects, doubted: str = "") -> list[Node]:
-    """Return the nodes for a round of this size, without the degraded ones that it does not need. Newcomers go first,
-    then high ranks. A member whose workers hold the state of the training stays. `doubted`: the uid of a member that
-    yields to a sound spare, and to no other.
+    """Remove degraded, suspected and unlike nodes from `able`, the worst first, as long as `size` seats can still be
+    filled. Among equals, newcomers go first, then high ranks. A member whose workers hold the state of the training
+    stays. `doubted`: the uid of a member that yields to a sound spare, and to no other.
 
     Rule "Degraded": A node with a weaker finding, such as a port that is down, gets a seat unless a sound spare can
     take it.
     Why: Only a proven fault may stop a job.
     Checked in tests/daemon/unit/core/failures/test_health.py.
+
+    For example, a, b and a spare c are ready for two seats, and a port of b is down. The result is a and c. Without c,
+    it is a and b.
     """
     if len(able) <= size:
         return able
@@ -138,8 +150,8 @@ def without_degraded(job: Job, able: list[Node], size: int, suspects: Suspects, 
 def _flaws(
     job: Job, able: list[Node], suspects: Suspects, doubted: str
 ) -> dict[str, tuple[bool, bool, float, bool, int]]:
-    """Return for each node whether it has another command or size, how unsound it is, whether it has another
-    description, and for a spare how often it has failed again. The worst flaw is first.
+    """Return by node uid a sort key of what speaks against a seat, the worst flaw first: another command, another
+    number of workers or role, the severity of its faults, another description, and for a spare its repeated faults.
 
     Rule "Like spares": A spare with the workers, the role and the description of the members gets a seat before others.
     Why: A script may need its number of ranks.

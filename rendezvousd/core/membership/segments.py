@@ -26,12 +26,16 @@ class _Segment(Struct):
 def arrange(
     last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node], size: int, total: int
 ) -> list[Node]:
-    """Return `total` nodes by group rank, in segments of `size`. The domains must have enough nodes.
+    """Choose `total` nodes and return them by group rank, so that each run of `size` consecutive nodes is from one
+    domain. The domains must have enough nodes.
 
     Rule "Segments": With `--segment-size`, a round consists of whole groups of nodes from one domain, with consecutive
     ranks. This takes precedence over Members first and Ranks are kept.
     Why: NVLink within a rack is many times as fast as the network between racks.
     Checked in tests/daemon/unit/core/membership/test_shape.py.
+
+    For example, with `size` 2, three nodes of rack A and two of rack B give a round of four. One node of rack A is a
+    spare.
     """
     old = _old_segments(last, survivors, size)
     spares: dict[str, list[Node]] = defaultdict(list)
@@ -59,7 +63,8 @@ def arrange(
 
 
 def _old_segments(last: Round | None, survivors: Sequence[Node], size: int) -> dict[str, list[_Segment]]:
-    """Return what is left of the segments of the last round, by domain, in their order."""
+    """Return by domain the segments of the round `last`, each with its `survivors` in their places and None for each
+    node that is gone."""
     by_domain: dict[str, list[_Segment]] = defaultdict(list)
     if last is None:
         return by_domain
@@ -78,7 +83,8 @@ def _old_segments(last: Round | None, survivors: Sequence[Node], size: int) -> d
 
 
 def _in_places(segments: Sequence[_Segment]) -> list[_Segment]:
-    """Return the segments, each in its old place if that still exists. The first one has survivors, if any has."""
+    """Order the chosen segments so that each keeps its position of the last round, if that still exists. The first one
+    has survivors, if any has."""
     places: dict[int, _Segment] = {}
     others = []
     for segment in segments:

@@ -19,7 +19,8 @@ from rendezvousd.core.membership.readiness import named
 
 
 def take_options(job: Job, report: NodeReport, now: float) -> Job:
-    """Return the job with the options of this node, if it is the first one that trains.
+    """Adopt the options in `report` for a job that only services have joined so far, if this is its first node that
+    trains.
 
     Rule "Service": A service is a member of the round without ranks. A round forms only with the services that the
     nodes that train need, and they set all options of the job. A service breaks its round as any member does, but
@@ -36,7 +37,8 @@ def take_options(job: Job, report: NodeReport, now: float) -> Job:
 
 
 def without_traits(report: NodeReport) -> NodeReport:
-    """Return the report of a service without what nodes are compared by, and any other report as it is."""
+    """Remove the command and the description from the report of a service, so that it is not compared with the nodes
+    that train. Any other report is returned as it is."""
     return replace(report, entry="", command=None, description=frozenset()) if report.spec.is_service else report
 
 
@@ -56,7 +58,8 @@ def _refusal(job: Job, service: str, needed: list[str]) -> Departure:
 
 
 def too_late(job: Job, failure: Failure, at: float) -> Cause:
-    """Return the cause for a trainer that has waited for longer than its --start-timeout.
+    """Return the cause for a round whose trainers have waited for a service beyond `--start-timeout`. It blames the
+    first service that is not ready, and not the trainer that has reported `failure`.
 
     Rule "Ready": The workers that train start when each service of their round has passed its --ready-command. Such a
     service is a server, so its end breaks the round whatever its exit code.

@@ -1,4 +1,4 @@
-"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments, Global batch).
+"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments).
 
 Sizes count only the nodes that train. A round also needs the parts of the job's lineup (Service, Roles).
 """
@@ -29,6 +29,8 @@ def seatable(job: Job) -> int:
     last newcomers are spares.
     Why: Pipeline and expert parallelism divide the world into equal groups.
     Checked in tests/daemon/unit/core/membership/test_shape.py.
+
+    For example, 7 ready nodes with `--node-multiple=2` give 6.
     """
     able = _in_places(job, _able(job, job.counts), lambda part: _able(job, job.counts_of(part)))
     if job.spec.segment_size and job.domains.able < able:
@@ -41,15 +43,16 @@ def _able(job: Job, counts: NodeCounts) -> int:
 
 
 def _in_places(job: Job, nodes: int, count: Callable[[Part], int]) -> int:
-    """Return how many of these nodes can have a seat, if no role takes a place of another one. `count` returns how
-    many of them have a part."""
+    """Return how many of `nodes` can have a seat, if no role may take a group rank of another role. `count` returns how
+    many of them have a given role."""
     places = job.lineup.places
     filled = within_places(places, {role: count(Part(False, role)) for role in set(places)}) if places else None
     return nodes if filled is None else filled
 
 
 def least(job: Job) -> int:
-    """Return the size of the smallest round. Each needed role has a node in it."""
+    """Return the smallest number of nodes that a round may have: `min_nodes`, or more if each needed role must have a
+    node."""
     roles = len(job.lineup.roles)
     return max(job.spec.min_nodes, roles + -roles % job.spec.unit)
 
@@ -90,7 +93,7 @@ def usable(job: Job) -> int:
 
 
 def usable_without(job: Job, out: Collection[NodeUid]) -> int:
-    """Return `usable` for the job without these nodes. 0: it would lack a service or a role."""
+    """Return how many nodes a round could have without the nodes `out`. 0: it would lack a service or a role."""
     if lacking(job, out):
         return 0
     domains, nodes = job.domains, [job.nodes[uid] for uid in out if uid in job.nodes]
@@ -103,7 +106,8 @@ def usable_without(job: Job, out: Collection[NodeUid]) -> int:
 
 
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
-    """Return the counts after a node has changed. `size`: of a segment."""
+    """Update the counts of usable and ready nodes in each domain, after one node has changed from `before` to `after`.
+    None stands for a node that is not in the job. `size`: the nodes of a segment."""
     if before is None:  # as below, in fewer steps
         if after is None or not after.usable or after.spec.is_service:
             return domains
@@ -138,7 +142,7 @@ def _added(domains: Domains, size: int, name: str, more_usable: int, more_able: 
 
 
 def count(nodes: Iterable[Node], size: int) -> Domains:
-    """Return the counts, computed from all nodes."""
+    """Count the usable and the ready nodes of each domain from scratch. `size`: the nodes of a segment."""
     parts = Counter(map(_part, nodes))
     names = {part[0] for part in parts if part is not None}
     found = {name: (parts[name, False] + parts[name, True], parts[name, True]) for name in names}
@@ -154,7 +158,8 @@ def _part(node: Node | None) -> tuple[str, bool] | None:
 
 
 def explain(job: Job) -> str:
-    """Return what the shape demands, for people. Empty: nothing."""
+    """Return the job's constraint on the size of a round for people, such as "a round needs a multiple of 4 nodes".
+    Empty: it has none."""
     spec = job.spec
     if counts := [str(it) for it in job.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
         sizes = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
@@ -166,7 +171,8 @@ def explain(job: Job) -> str:
 
 
 def missing(job: Job) -> str:
-    """Return what a job with too few nodes lacks besides their number, as the end of a longer line."""
+    """Return which services, roles or whole segments a job lacks for a round, as a text that begins with "; ". Empty:
+    it only has too few nodes."""
     if job.lineup.awaits_options:
         return "; only services have joined, and no node that trains"
     texts = _missing_parts(job)
@@ -174,7 +180,8 @@ def missing(job: Job) -> str:
 
 
 def lack(job: Job) -> About | None:
-    """Return what `missing` is about. None: neither a segment nor a part."""
+    """Return whether a job that cannot form a round lacks a service or role (LACKS_PART), or a whole segment
+    (NO_SEGMENT). None: it only has too few nodes."""
     if job.lineup.awaits_options:
         return About.LACKS_PART
     if not job.lineup.places and not job.node_counts and job.counts.usable > usable(job):
@@ -191,7 +198,8 @@ def _missing_parts(job: Job) -> list[str]:
 
 
 def _left_over(job: Job) -> str:
-    """Return how many nodes do not count, as the end of a longer line. Empty: all do."""
+    """Return a text that begins with "; " about usable nodes that cannot get a seat, because they fill no segment or
+    would change the global batch. Empty: there are none."""
     rest = job.counts.usable - usable(job)
     if rest and job.node_counts:
         return f"; further nodes do not count, because {explain(job) or 'the trainer must keep its global batch'}"

@@ -15,7 +15,8 @@ from rendezvousd.core.membership.node import NodeReport, NodeUid
 
 
 class Seat(Struct, frozen=True, kw_only=True, gc=False):
-    """The assignment of one node in a round. It never changes."""
+    """The place of one node in a round: its group rank, the ranks of its workers, and the address of its offer. It
+    never changes."""
 
     uid: NodeUid
     name: str
@@ -96,7 +97,8 @@ class Domains(Struct, frozen=True):
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
-    """What the daemon has learned of a round that an earlier daemon sealed."""
+    """A round that an earlier daemon sealed, while this daemon collects the reports of its members in order to adopt
+    it."""
 
     uid: RoundUid
     number: int
@@ -107,7 +109,8 @@ class Recovery(Struct, frozen=True, kw_only=True):
 
 
 class UnreachableWait(Struct, frozen=True, kw_only=True):
-    """Workers may be alive on an unreachable node. No round is sealed before they have ended."""
+    """With `--on-daemon-loss=stop`, the wait until the workers of an unreachable node have surely ended. No round is
+    sealed before `until_at`."""
 
     name: str  # of the node; empty: unknown
     round_uid: RoundUid  # the round of the workers

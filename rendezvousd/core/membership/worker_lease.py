@@ -45,14 +45,15 @@ def longest_lease_s(job: Job) -> float:
 
 
 def pace(job: Job) -> Pace:
-    """Return the pace for the nodes of such a job. Its lease is always the stored one."""
+    """Return the heartbeat interval and the lease for the nodes of a job with `--on-daemon-loss=stop`. The lease is
+    always `job.lease_s`, which is stored before any node receives it."""
     usual = lease_math.pace(job.spec.timing, len(job.nodes))
     return replace(usual, lease_s=job.lease_s)
 
 
 def note_lease(job: Job, received_s: float = 0.0) -> Job:
-    """Return the job with the longest lease that its nodes may receive from now on, or have received (`received_s`).
-    Its unreachable waits grow by the same time."""
+    """With `--on-daemon-loss=stop`, raise `job.lease_s` to the longest lease that a node may receive from now on, or
+    has received (`received_s`). The waits for workers on unreachable nodes grow by the same time."""
     if not stops(job):
         return job
     lease_s = max(longest_lease_s(job), received_s)
@@ -78,7 +79,8 @@ def may_live(job: Job, node: Node) -> bool:
 
 
 def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, read_at: float) -> Job:
-    """Return the job with a wait for the workers on a node from which the daemon has read nothing since `read_at`.
+    """With `--on-daemon-loss=stop`, add an entry to `job.unreachable_waits`, which blocks the next round until the
+    workers of the node `uid` have surely ended. The daemon has read nothing from that node since `read_at`.
 
     Rule "Worker lease": With `--on-daemon-loss=stop`, no round is sealed until the workers of an unreachable node have
     ended by their lease.
@@ -92,6 +94,9 @@ def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, rea
     A failover must not stop the job. So three quarters of a lease must exceed a heartbeat, the failover, a pause of 1 s
     before a node connects again, and a round trip (lease_math.ROUND_TRIP_S). With etcd the failover is twice
     `--leader-ttl` plus 1 s, because a leader's lease may start again when a member of etcd fails with it.
+
+    For example, with a lease of 5 s and 2 s to kill, the next round is sealed about 7 s after the node's last
+    heartbeat.
     """
     if not stops(job):
         return job
@@ -105,7 +110,8 @@ def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, rea
 
 
 def wait_for_node(job: Job, node: Node, read_at: float) -> Job:
-    """Return the job with a wait for the workers that may be alive on this node, if any."""
+    """With `--on-daemon-loss=stop`, block the next round until the workers that may be alive on `node` have surely
+    ended. The daemon has read nothing from it since `read_at`."""
     if not may_live(job, node):
         return job
     here = job.round.uid if job.round is not None and membership_open(job, node) else NO_ROUND
@@ -114,27 +120,30 @@ def wait_for_node(job: Job, node: Node, read_at: float) -> Job:
 
 
 def wait_for_lost(job: Job, event: NodeLost, now: float) -> Job:
-    """Return the job with a wait for the workers that may be alive on a lost node. (If the node has reported again
-    since it was given up, the job receives this report next, and waits for the node as for any other.)"""
+    """With `--on-daemon-loss=stop`, block the next round until the workers of the lost node have surely ended, counted
+    from its last message. If the node has reported again meanwhile, the job receives that report next, and waits for
+    the node as for any other."""
     node = job.nodes.get(event.uid)
     return job if node is None else wait_for_node(job, node, now - event.silent_s)
 
 
 def wait_for_all(job: Job, read_at: float) -> Job:
-    """Return the job with waits for all its workers, because its last round or the whole job is being replaced."""
+    """With `--on-daemon-loss=stop`, block the next round until the workers of all nodes have surely ended, because the
+    job's last round or the whole job is being replaced."""
     for node in job.nodes.values():
         job = wait_for_node(job, node, read_at)
     return job
 
 
 def wait_for_unknown(job: Job) -> Job:
-    """Return the job with a wait for workers that may have run before the daemon's clock started at 0."""
+    """With `--on-daemon-loss=stop`, block the next round for one worker lease after this daemon's start. A daemon
+    without memory cannot know whether workers ran before."""
     return wait_for_workers(job, UNKNOWN, "", NO_ROUND, 0.0)
 
 
 def release(job: Job, report: NodeReport) -> Job:
-    """Return the job after this report, which may show that the node's workers are gone, and which lease the node
-    has."""
+    """End the wait in `job.unreachable_waits` for the reporting node, if `report` proves that its workers are gone.
+    Also note the lease that the node has received."""
     job = note_lease(job, report.lease_s)
     found = job.unreachable_waits.get(report.uid)
     if found is None or not _proves(report, found.round_uid):
@@ -154,11 +163,12 @@ def _proves(report: NodeReport, round_uid: RoundUid) -> bool:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when the last unreachable wait ends. None if there is none."""
+    """Return when the workers of all unreachable nodes have surely ended, so that a round may be sealed. None: the job
+    waits for none."""
     return max((f.until_at for f in job.unreachable_waits.values()), default=None)
 
 
 def drop_expired(job: Job, now: float) -> Job:
-    """Return the job without unreachable waits, once the last one has ended."""
+    """Clear `job.unreachable_waits` once the last of them has ended, which unblocks the next round."""
     at = due_at(job)
     return replace(job, unreachable_waits=Map()) if at is not None and now >= at else job

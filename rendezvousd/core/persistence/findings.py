@@ -31,7 +31,8 @@ class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def findings_of(job: Job) -> Findings:
-    """Return what the next leader needs to show this job alike."""
+    """Return the alerts, the lost steps and the other findings of `job` that its record lacks, to store them with its
+    history."""
     streak = job.failures.streak
     return Findings(
         went_back=job.status.went_back,
@@ -48,7 +49,8 @@ def findings_of(job: Job) -> Findings:
 
 
 def with_findings(job: Job, findings: Findings) -> Job:
-    """Return a stored job with the findings of the last leader. If nodes report one again, it makes no second event."""
+    """Restore the `findings` of the last leader into a job that was just loaded. If nodes report one of them again, it
+    makes no second event."""
     status = replace(
         job.status,
         went_back=findings.went_back,

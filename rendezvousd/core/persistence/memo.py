@@ -16,6 +16,8 @@ MEMO_BYTES = 32768  # a usual one has a few hundred
 
 
 class Memo(Struct, frozen=True):
+    """The failure history of a job, which each node keeps as opaque bytes and returns to the next daemon."""
+
     streak: Streak
     ledger: FaultLedger  # without its cases and its instant
 
@@ -30,11 +32,13 @@ class _Stored(Streak, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def to_memo(streak: Streak, ledger: FaultLedger) -> bytes:
+    """Encode `streak` and `ledger` as the bytes that nodes keep for the next daemon."""
     return msgspec.msgpack.encode(_Stored(**asdict(streak), hosts=_Hosts(ledger.cleared), ledger=ledger.faults))
 
 
 def from_memo(memo: bytes) -> Memo | None:
-    """Return what a node has kept. None: there is nothing, or it cannot be read."""
+    """Decode the failure history that a node has kept for an earlier daemon. None: it is empty, too long or
+    unreadable."""
     if not 0 < len(memo) <= MEMO_BYTES:
         return None
     try:

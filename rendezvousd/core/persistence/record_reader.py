@@ -1,4 +1,4 @@
-"""Reads a job from its record (record_writer.py) (Takeover)."""
+"""Reads a job from the record that record_writer.py has written (Takeover)."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ LATER_S = 2**-10
 
 
 def load(head: bytes, parts: Mapping[str, bytes], *, seed: str, now: float, overlap_s: float = 0.0) -> Job:
-    """Return the stored job with every timer started again at `now`. The earlier leader may have answered nodes until
-    `overlap_s` after it. Raises RecordError."""
+    """Decode a `Job` from the `head` and the `parts` of its record, with every timer started again at `now`. The
+    earlier leader may have answered nodes until `overlap_s` after `now`. Raises RecordError."""
     problem = "it is damaged"
     try:
         version = msgspec.json.decode(head)["version"]
@@ -195,7 +195,8 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
 
 
 def _read_suspects(parts: _Parts, longest_pause_s: float, now: float) -> FaultLedger:
-    """Return a ledger with one fault for each round that a suspect has broken. A running pause starts again."""
+    """Rebuild a fault ledger from the record's suspected hosts, with one fault for each round that a suspect has
+    broken. A pause that was running starts again."""
     machines = {node.name: node.machine for node in parts.nodes}
     faults = []
     for stored in parts.suspects:
@@ -209,7 +210,8 @@ def _read_suspects(parts: _Parts, longest_pause_s: float, now: float) -> FaultLe
 
 
 def _read_unreachable_wait(stored: StoredUnreachableWait, read_at: float) -> tuple[NodeUid, UnreachableWait]:
-    """The earlier leader may have read from the node until `read_at`."""
+    """Rebuild the wait for the workers of an unreachable node. It starts again at `read_at`, because the earlier leader
+    may have read from the node until then."""
     bound_s = stored.bound_s
     return stored.uid, UnreachableWait(
         name=stored.name, round_uid=stored.round_uid, bound_s=bound_s, until_at=read_at + bound_s
@@ -243,13 +245,14 @@ def _read_round(stored: StoredRound, parts: _Parts, now: float) -> Round:
 
 
 def _read_round_causes(stored: list[StoredCause], now: float) -> tuple[Cause, ...]:
-    """A cause that came before all failures, such as the loss of a node, stays before those that are reported again."""
+    """Rebuild the stored causes of a broken round, with instants on this daemon's clock. A cause that came before all
+    failures, such as the loss of a node, is dated before any failure that nodes report again."""
     failed_first = any(it.kind.is_failure and not it.after_s for it in stored)
     return tuple(_read_cause(it, now + (LATER_S if failed_first else -LONG_AGO_S)) for it in stored)
 
 
 def _read_stop(stored: StoredStop, now: float) -> StopPlan:
-    """The grace starts again."""
+    """Rebuild the plan of an agreed stop from its record. Its grace starts again at `now`."""
     cause = _read_cause(stored.cause, now + LATER_S)
     return StopPlan(cause=cause, grace_s=stored.grace_s, until_at=now + stored.grace_s, call=stored.call)
 

@@ -101,7 +101,8 @@ def dump(job: Job, last: Record | None = None, unknown: Unknown | None = None) -
 
 
 def _sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequence[object]]:
-    """Return the values that each part is made from. If they are the same objects, the parts are equal."""
+    """Return by the name of each part of the record the objects that it is encoded from. A part whose objects are the
+    same as in `last` need not be encoded again."""
     sources = _nodes_sources(job, nodes, last)
     if last is not None and job.gone is last.job.gone:
         sources.update(_kept(last, "gone"))
@@ -129,8 +130,8 @@ def _sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequ
 
 
 def _nodes_sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequence[object]]:
-    """Use groups of `last` again if no node in them was replaced. One change among 10,000 nodes is found within 1
-    ms."""
+    """Group `nodes` into the parts of the record by arrival. The groups of `last` are used again if none of their nodes
+    has changed, so one change among 10,000 nodes is found within 1 ms."""
     key = _stubs_key(job)
     if last is None or key != _stubs_key(last.job):
         return _grouped("nodes", ((node.arrival, (node,)) for node in nodes), key)
@@ -161,7 +162,7 @@ def _difference(before: list[Node], after: list[Node]) -> tuple[list[Node], list
 
 
 def _alike(one: Iterable[Node], other: Iterable[Node]) -> int:
-    """Return how many objects both begin with."""
+    """Return the length of the common beginning of both sequences, comparing the nodes by identity."""
     number = 0
     for a, b in zip(one, other, strict=False):
         if a is not b:
@@ -184,7 +185,8 @@ def _kept(last: Record, kind: str) -> dict[str, Sequence[object]]:
 
 
 def _same(one: Sequence[object], other: Sequence[object]) -> bool:
-    """Compare by identity: comparing values would cost as much as encoding them."""
+    """Return whether both sequences have the same objects. It compares by identity, and only strings by value, because
+    comparing values would cost as much as encoding them."""
     if one is other:
         return True
     return len(one) == len(other) and all(
@@ -193,7 +195,8 @@ def _same(one: Sequence[object], other: Sequence[object]) -> bool:
 
 
 def _stubs_key(job: Job) -> str:
-    """Return the value that, besides the nodes themselves, decides what is stored of them (see `_stub`)."""
+    """Return the uid of the last round. When it changes, all nodes are encoded again, because the result of `_stub`
+    depends on it."""
     return job.round.uid if job.round is not None else ""
 
 
@@ -281,8 +284,8 @@ def _nodes_part(job: Job, source: Sequence[Any]) -> list[StoredNode]:
 
 
 def _stub(job: Job, node: Node) -> StoredWorkers | None:
-    """Return the processes of an earlier round that a node still has (No overlap). Nothing else in the record shows
-    them."""
+    """Return the live workers that `node` still has of a round in which it is no open member, for its record. None: it
+    has none. Nothing else in the record shows that the next round must wait for them (No overlap)."""
     worker_group = node.worker_group
     if worker_group is None or not worker_group.alive or membership_open(job, node):
         return None
@@ -320,7 +323,8 @@ def _unreachable_waits_part(job: Job, source: Sequence[Any]) -> list[StoredUnrea
 
 
 def _suspects_part(job: Job, source: Sequence[Any]) -> list[StoredSuspect]:
-    """Return the part of the ledger that pauses depend on. Nodes of stock torchrun keep no memo with the rest."""
+    """Summarise by host the faults that have come in a row, so that the next leader continues their pauses. Nodes
+    return the rest of the ledger in their memo, except those of stock torchrun."""
     rows: dict[str, list[Fault]] = {}
     for fault in source[0]:
         if fault.is_in_row:

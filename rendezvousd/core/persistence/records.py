@@ -38,7 +38,8 @@ class RecordError(Exception):
 
 
 class RecordObject(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An object of a record. Types of the core in it are stored with all their fields."""
+    """The base class of the JSON objects in a job's record, which leave out fields with default values. Types of the
+    core inside them are stored with all their fields."""
 
 
 class StoredCause(RecordObject, frozen=True, kw_only=True):
@@ -152,8 +153,8 @@ class StoredGone(RecordObject, frozen=True, kw_only=True):
 
 
 class StoredMarks(RecordObject, frozen=True, kw_only=True):
-    """One letter for each seat: how the membership ended, how the seat was given up, whether it could not reach the
-    master."""
+    """The state of each member of a round in the record, as three strings with one letter for each seat: how its
+    membership ended, how it gave up its seat, and whether it could not reach the bootstrap store."""
 
     round_uid: RoundUid
     ends: str
@@ -231,7 +232,8 @@ _IDENTITY: dict[type[Struct], tuple[str, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class _More:
-    """Unknown fields of an object, and of the objects in it."""
+    """The fields that a newer release has written into one object of a record, and into the objects inside it, and that
+    this release does not know."""
 
     identity: tuple[Any, ...]
     fields: Mapping[str, Any]
@@ -240,7 +242,8 @@ class _More:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Unknown:
-    """What this version does not know in a record of a newer minor version."""
+    """The fields and parts of a record that a newer minor version has written and this release does not know. They are
+    kept, and written back."""
 
     minor: int
     uid: JobUid
@@ -253,7 +256,8 @@ class Unknown:
 
 
 def find_unknown(head: bytes, parts: Mapping[str, bytes]) -> Unknown | None:
-    """Return what this version does not know in a record that was loaded. None: the record has no newer version."""
+    """Collect the fields and parts of a loaded record that this release does not know, so that they can be written
+    back. None: the record has no newer minor version."""
     raw = msgspec.json.decode(head)
     minor = raw["version"][1]
     if minor <= MINOR:
@@ -270,7 +274,8 @@ def find_unknown(head: bytes, parts: Mapping[str, bytes]) -> Unknown | None:
 
 
 def check_version(what: str, version: Any, major: int) -> None:
-    """Return if a version, major and minor, has this major version. Raises RecordError."""
+    """Raise RecordError unless `version` is a list of a major and a minor number, with the major number `major`. `what`
+    names it in the error."""
     if not isinstance(version, list) or len(version) != 2 or not all(type(n) is int for n in version):
         raise RecordError(f"its {what} is {version!r}, expected major and minor, as [{major}, 0]")
     if version[0] != major:
@@ -278,7 +283,8 @@ def check_version(what: str, version: Any, major: int) -> None:
 
 
 def encode_part(kind: str, made: Any, unknown: Unknown | None) -> bytes:
-    """Return a part as bytes, with the unknown fields of its objects."""
+    """Encode `made`, one part of a record, as JSON. Fields of a newer release in `unknown` are put back into the
+    objects that had them."""
     mores = unknown.objects.get(kind) if unknown is not None else None
     if mores is None:
         return msgspec.json.encode(made)
@@ -296,7 +302,7 @@ def encode_head(head: StoredHead, unknown: Unknown | None) -> bytes:
 
 
 def _with_more(it: Struct, more: _More | None) -> Any:
-    """Return the object with its unknown fields, for encoding."""
+    """Return the struct `it` for encoding, with the fields of a newer release in `more` put back."""
     if more is None:
         return it
     raw = msgspec.to_builtins(it)
@@ -308,7 +314,8 @@ def _with_more(it: Struct, more: _More | None) -> Any:
 
 
 def _more(raw: Mapping[str, Any], of: type[Struct]) -> _More | None:
-    """Return the unknown fields of the object. None: there are none."""
+    """Return the fields of the JSON object `raw` that the struct type `of` lacks, also those in nested objects. None:
+    there are none."""
     fields = {it.name: it.type for it in msgspec.structs.fields(of)}
     more = {name: value for name, value in raw.items() if name not in fields}
     inner = {}
@@ -326,7 +333,7 @@ def _identity(it: Struct) -> tuple[Any, ...]:
 
 
 def _struct_of(type_: Any) -> type[Struct] | None:
-    """Return the type of the objects in a field. None: it has none."""
+    """Return the struct type in a field's annotation, such as `Failure` for `Failure | None`. None: it has none."""
     for option in get_args(type_) or (type_,):
         if isinstance(option, type) and issubclass(option, Struct):
             return option
@@ -338,7 +345,8 @@ def part_kind(name: str) -> str:
 
 
 def whole_parts(parts: Mapping[str, bytes]) -> dict[tuple[str, int], bytes]:
-    """Return the parts by kind and number, in order, joined if they were cut."""
+    """Return the parts of a record by kind and number, in order. The pieces of a part that was cut for its length are
+    joined, and parts of unknown kinds are left out."""
 
     def order(name: str) -> tuple[str, int, int]:
         name, _, piece = name.partition("+")

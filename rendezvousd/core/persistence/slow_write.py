@@ -14,7 +14,8 @@ SLOW_S = 1.0  # a usual write takes some milliseconds
 
 
 def extend_waits(job: Job, took_s: float) -> Job:
-    """Return the job after a write that took this long. If it was slow, all waits for its nodes end this much later.
+    """If storing the job took SLOW_S or longer, move the deadlines of its nodes, of its agreed stop and of its hang
+    check later by `took_s`.
 
     Rule "Slow write": If a change of a job takes longer than a second to store, all waits for the job's nodes are
     extended by this time.

@@ -11,7 +11,8 @@ from rendezvousd.common.partners import Partners, Peer
 
 
 class Pairing(Struct, frozen=True, kw_only=True):
-    """The movers of one round. All names are uids of nodes."""
+    """Which node keeps a copy of the snapshots of which other node in one round, with the addresses of their movers,
+    the processes that send them. All names are uids of nodes."""
 
     key: bytes = b""
     peers: Map[str, Peer] = Map()  # of the members and the bystanders
@@ -26,7 +27,8 @@ class Pairing(Struct, frozen=True, kw_only=True):
         return f"Pairing(partners={self.partners})"  # without the key
 
     def of(self, uid: str) -> Partners | None:
-        """Return what this node must know. None: it has no part in the round."""
+        """Return the key and the addresses that the mover of the node `uid` needs, such as that of the partner to which
+        it sends its snapshots. None: the node has no mover in this round."""
         if uid not in self.peers:
             return None
         return Partners(
@@ -41,13 +43,15 @@ class Pairing(Struct, frozen=True, kw_only=True):
 
 
 def opposite(uids: Sequence[str]) -> Map[str, str]:
-    """Return the node that is half a circle after each one. A single node has none."""
+    """Arrange `uids` in a circle, and map each to the one that is half a circle further, which becomes its partner. A
+    single node has none."""
     half = len(uids) // 2
     return Map(zip(uids, [*uids[half:], *uids[:half]], strict=True)) if half else Map()
 
 
 def quarters(uids: Sequence[str]) -> Map[str, tuple[str, ...]]:
-    """Return the nodes that are a quarter of a circle before and after each one, apart from its partner."""
+    """Arrange `uids` in a circle, and map each to those a quarter of a circle before and after it, apart from its
+    partner. They can take its snapshots when it leaves."""
     count = len(uids)
     quarter = max(1, count // 4)
     distances = sorted({quarter % count, -quarter % count} - {0, count // 2})

@@ -19,13 +19,16 @@ STAYING_MAX = 2  # spares, and as many members, that all members learn of during
 
 
 def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
-    """Return the pairing of the next round, whose members are given by group rank.
+    """Choose for each of `members`, the nodes of the new round `number` by group rank, the partner that keeps a copy of
+    its snapshots. `job` still has the round before.
 
     Rule "Partners": The members are sorted by their topology label, their NVLink domain and their host. Each sends its
     snapshots to the one that is half a circle away. A member without a mover is left out. Only the movers of this
     round and of its spares get its key.
     Why: A partner is then in another failure domain, unless one domain has over half of the members.
     Checked in tests/daemon/unit/core/rescue/test_partners.py.
+
+    For example, with a and b in one rack and c and d in another, a and c are partners, and so are b and d.
     """
     paired = list(filter(_has_mover, members))
     if not paired:
@@ -48,7 +51,8 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
 
 
 def staying(job: Job) -> tuple[Peer, ...]:
-    """Return some nodes that stay after the running round, if it is about to stop."""
+    """During a planned stop, return the movers of a few members and spares that stay in the job, so that leaving nodes
+    can hand their snapshots to them. Empty: no stop is planned."""
     running = job.running
     if running is None or running.stop is None or not running.pairing.key:
         return ()
@@ -58,7 +62,8 @@ def staying(job: Job) -> tuple[Peer, ...]:
 
 
 def of_node(job: Job, node: Node, heirs: Sequence[Peer]) -> Partners | None:
-    """Return what a node's mover must know of the running round. `heirs`: the result of `staying`."""
+    """Return the key and the addresses that the mover of `node` needs to exchange snapshots in the running round.
+    `heirs`: the result of `staying`. None: the round or the node has no mover."""
     if job.running is None or not job.running.pairing.key:
         return None
     pairing = job.running.pairing
@@ -95,7 +100,8 @@ def _failure_domain(node: Node) -> tuple[object, ...]:
 
 
 def _bystanders(job: Job, members: Sequence[Node]) -> dict[str, Peer]:
-    """Return the nodes without a seat that may have the only copy of a shard: former members, and their heirs."""
+    """Return by uid the movers of nodes without a seat in the new round that may have the only copy of a shard: former
+    members, and the spares to which leaving members have handed theirs."""
     if job.round is None:
         return {}
     seated = {node.uid for node in members}
@@ -118,7 +124,8 @@ def _reversed(partners: Map[str, str]) -> Map[str, str]:
 
 
 def _for_newcomers(job: Job, members: Sequence[Node], before: Map[str, str], now: Map[str, str]) -> Map[str, str]:
-    """Return for each newcomer what `before` has for the last node in its seat. A new leader knows only `now`."""
+    """Map each newcomer among `members` to the node that `before` paired with the previous holder of its seat, so that
+    it finds that seat's snapshots. A new leader lacks `before`, and uses the new pairs `now`."""
     last = job.round
     if last is None or len(last.seats) != len(members):
         return Map()

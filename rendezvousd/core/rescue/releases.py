@@ -15,7 +15,8 @@ from rendezvousd.core.membership.node import Departure, Node, NodeReport, NodeUi
 
 
 def refusals(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
-    """Return the nodes that must leave because of this report.
+    """Return the nodes that must leave because their release cannot exchange the messages of `--rescue` with that of
+    the other nodes, each with its refusal.
 
     That is the reporting node if it differs from the others. But after a change of the daemon, new nodes may report
     before those that train. The new ones leave then.

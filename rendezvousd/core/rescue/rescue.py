@@ -22,7 +22,8 @@ WRITERS_MAX = 3
 
 
 def plan_of(job: Job) -> RescuePlan | None:
-    """Return the rescue of the last round. None: no node has offered one."""
+    """Return which node writes the last step of the job's last round, and with which outcome. None: no node has offered
+    to rescue that round."""
     plan = job.rescue.plan
     return plan if plan is not None and job.round is not None and plan.round_uid == job.round.uid else None
 
@@ -34,7 +35,8 @@ def goes_on(job: Job) -> bool:
 
 
 def settle(job: Job) -> Job:
-    """Return the job with the writer or the outcome of its rescue, as far as they can be known.
+    """After a round has broken, name the node that writes its last finished step in `job.rescue.plan`, replace a writer
+    that fails, and record the outcome.
 
     Rule "Rescue": With `--rescue`, each node of a broken round reports the step that its workers hold. When all have
     answered, the daemon names the node with the greatest step, or one that writes already. The others keep their
@@ -43,6 +45,8 @@ def settle(job: Job) -> Job:
     lease wait while the file grows.
     Why: Survivors may be a step apart, and two writers would double the load on the file system.
     Checked in tests/daemon/unit/core/rescue/test_rescue.py.
+
+    For example, a holds step 7 and b step 8, so b writes. If b dies meanwhile, a writes step 7.
     """
     round_, before = job.round, plan_of(job)
     if job.ending is not None or round_ is None or round_.broken_at is None:
@@ -66,7 +70,9 @@ def settle(job: Job) -> Job:
 
 
 def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
-    """Return the plan after all armed nodes have answered. Looks at every node, once for each writer.
+    """Name the best node as the writer of the rescue in `plan`, now that all have reported the steps that they hold. If
+    that node has finished, or WRITERS_MAX nodes have tried, set the outcome instead. It looks at every node, once for
+    each writer.
 
     It does not go by seats: a daemon without memory has none for a member that returns late.
     """
@@ -84,8 +90,8 @@ def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
 
 
 def _after_lost_step(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
-    """Return the plan after the writer's worker with the greatest step has died. Its other workers may be behind those
-    of another node."""
+    """Choose the writer of the rescue again, because its worker with the greatest step has died. Its other workers may
+    be behind those of another node."""
     chosen = _choose(job, round_, plan)
     if chosen.writer != plan.writer:
         return chosen
@@ -93,13 +99,14 @@ def _after_lost_step(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
 
 
 def _step(node: Node) -> int:
-    """Return the step that the node holds. 0: none, or it has begun to write."""
+    """Return the training step that the workers of `node` hold for a rescue. 0: none, or it has begun to write."""
     return 0 if node.work is None else node.work.for_rescue.rescue.step
 
 
 def _preference(node: Node, round_: Round) -> tuple[int, ...]:
-    """A result or a write stands. Otherwise the greatest step counts, because survivors may be a step apart. A
-    node that could not write comes last."""
+    """Return the sort key by which the writer of a rescue is chosen; the greatest wins. A node that has finished or is
+    writing comes first. Otherwise the greatest step counts, because survivors may be a step apart. A node that could
+    not write comes last."""
     assert node.work is not None
     it = node.work.for_rescue.rescue
     seat = round_.index.get(node.uid, len(round_.seats) + node.arrival)

@@ -12,8 +12,8 @@ NO_SURVIVOR = "no surviving worker was in a training that can be rescued"
 
 
 def note(job: Job, number: int, reported: Rescued) -> Job:
-    """Return the job after the report of a node with `--rescue` about this round. A rescue counts before a write that
-    has failed, and that before the reason of a node that had nothing to write."""
+    """Record what a node has `reported` about the rescue of the round `number`, if that says more than the job knows. A
+    saved step counts before a failed write, and that before the reason of a node that had nothing to write."""
     rounds = job.rescue.rescued
     if number in rounds and _weight(reported) <= _weight(rounds[number]):
         return job
@@ -28,7 +28,8 @@ def _weight(it: Rescued) -> tuple[bool, int, bool, bool]:
 
 
 def describe(job: Job, number: int) -> str:
-    """Return what was rescued of this round, which is over. Empty: the job has no `--rescue`, or it is not known."""
+    """Return for people what `--rescue` has saved of the finished round `number`, such as "step 8 was rescued". Empty:
+    the job has no `--rescue`, or no node has reported it."""
     if (it := job.rescue.rescued.get(number)) is None:
         return ""
     if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.rescue.ended_round == number:

@@ -23,13 +23,16 @@ CLEARED = "the same error has come without it"
 
 
 class ResumeDecision(Struct, frozen=True):
+    """What the next round does with the job's rescue, and whether the last failure is free."""
+
     trial: Trial
     is_free: bool = False  # the failure uses no restart
     tries_spare: bool = False
 
 
 def acts_at_once(trial: Trial, end: RoundEnd) -> bool:
-    """Return whether the rescue is known to be a likelier reason for this failure than an outage."""
+    """Return whether the job must not wait out an outage after this failure, because resuming from its rescue is the
+    likelier reason: it is being tested, does not fit, or has caused this error before."""
     if trial.resume in (Resume.PROBE, Resume.RETRY) and not end.is_new:
         return True
     is_proven = end.has_resumed and bool(end.error) and end.error == trial.proven
@@ -37,13 +40,17 @@ def acts_at_once(trial: Trial, end: RoundEnd) -> bool:
 
 
 def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> ResumeDecision:
-    """Return what the next round does with the rescue. `streak` has the age, the step and the outage after this round.
-    `was_try`: an outage excuses its failure. `wait_s`: the timeout of an outage.
+    """Decide after a broken round whether the next one resumes from the rescue as usual, is a probe without it, or sets
+    it aside. `streak` has the age, the step and the outage after this round. `was_try`: an outage excuses its failure.
+    `wait_s`: the timeout of an outage.
 
     Rule "Suspected rescue": A rescue is suspected only if one error ends each resumed round, and has never come without
     a resume. A spare is tried first, and the time of an outage passes. A rescue that does not fit is set aside at once.
     Why: A job that torchrun would finish must finish, but most errors come from outside and must cost no saved step.
     Checked in tests/daemon/sim/test_outages.py.
+
+    For example, a KeyError ends every resumed round. After the outage's time, a probe without the rescue trains. The
+    next resume fails alike, so the job goes back to the script's checkpoint.
     """
     did = streak.trial.resume
     trial = _without_passed_aside(replace(streak.trial, resume=Resume.USUAL, why=""), end)
@@ -72,7 +79,8 @@ def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> Re
 
 
 def _after_probe(trial: Trial, end: RoundEnd) -> ResumeDecision:
-    """Return the result of the round without the rescue.
+    """Decide what follows a probe, a round that started without the rescue: try the rescue again if the probe trained,
+    count the error as the script's own if it failed, or else repeat the probe.
 
     Rule "Probe": A probe starts without the rescue, changes no saved step, and ends at its first update. If it has the
     suspected error, the rescue is cleared. If it trains, the rescue is tried once more, and is set aside only if it
@@ -90,7 +98,8 @@ def _after_probe(trial: Trial, end: RoundEnd) -> ResumeDecision:
 
 
 def _with_own_error(trial: Trial, error: int) -> Trial:
-    """Return the trial after an error for which the rescue is not the reason."""
+    """Record in `trial` that `error` is the script's own and not caused by resuming, which ends the suspicion of the
+    rescue. A rescue that was set aside for this error is taken back."""
     others = [known for known in trial.own_errors if known != error]
     counts = tuple((known, count) for known, count in trial.counts if known != error)
     trial = replace(trial, own_errors=(*others, error)[-ERRORS_MAX:], counts=counts, suspicion=None, asides=0)
@@ -102,7 +111,8 @@ def _with_own_error(trial: Trial, error: int) -> Trial:
 
 
 def _excuse(trial: Trial, end: RoundEnd) -> tuple[Trial, bool]:
-    """Count an error of a resumed round, and return whether it is free.
+    """Count the error that has ended a resumed round. Return the updated `trial`, and whether the failure uses no
+    restart because the resume may have caused it.
 
     Only the most frequent error is free. So the job uses no more restarts than it has had errors that the rescue did
     not cause, whichever error the rescue causes. An error that returns after a long training is not excused again.
@@ -127,7 +137,8 @@ def _suspicion_after(streak: Streak, end: RoundEnd) -> Suspicion:
 
 
 def _has_evidence(streak: Streak, suspicion: Suspicion, end: RoundEnd, wait_s: float) -> bool:
-    """Return whether the job gets no further with its rescue, or only by a few steps in each round."""
+    """Return whether the rescue is suspect enough for a probe: resumed rounds keep failing without a new step, or with
+    only a few steps each, and an outage no longer explains that."""
     has_waited = streak.age_s - suspicion.began_s >= wait_s
     if not end.is_new:
         return suspicion.rounds > 1 and (has_waited or streak.outage is None or not streak.outage.is_open)

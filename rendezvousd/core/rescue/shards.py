@@ -15,7 +15,8 @@ SIZE_MIN_S = 60.0
 
 
 def note(job: Job, node: Node, work: Work) -> Job:
-    """Return the job with what this node's report means for these waits."""
+    """Record from a node's `work` whether the job's snapshots are sharded, which number of nodes can load them, and
+    what a round of another size would lose."""
     known = job.rescue
     if work.for_rescue.snapshot_nodes > known.snapshot_nodes:
         known = replace(known, snapshot_nodes=work.for_rescue.snapshot_nodes)
@@ -31,19 +32,22 @@ def note(job: Job, node: Node, work: Work) -> Job:
 
 
 def until_at(job: Job) -> float | None:
-    """Return the instant before which no smaller round is sealed. None: no node is awaited."""
+    """Return until when the job seals no round that is not full, because it waits for launchers that `srun` has
+    started, or for the size that its snapshot fits. None: it waits for neither."""
     return started_until_at(job) or _size_until_at(job)
 
 
 def explain(job: Job) -> str:
-    """Return why nodes are awaited, as the end of a longer line. Empty: none is."""
+    """Return a text that begins with "; " and says why the next round waits for more nodes than `min_nodes`. Empty: it
+    does not."""
     if started_until_at(job) is not None:
         return f"; srun has started {job.started_nodes} (last_call_timeout)"
     return "" if _size_until_at(job) is None else f"; the last snapshot fits only {_fitting_nodes(job)} nodes"
 
 
 def lacks_nodes(job: Job) -> bool:
-    """Return whether too few nodes stay for a round that could resume. Looks at every node during an agreed stop.
+    """Return whether a job with sharded snapshots keeps too few nodes for a round that could resume from them. Each
+    node then writes its shards to storage at once. It looks at every node during an agreed stop.
 
     Rule "All write": If no next round can form, each node writes its shards to storage at once.
     Why: The scheduler may end the other nodes next, with less time than their writes take.
@@ -60,12 +64,16 @@ def lacks_nodes(job: Job) -> bool:
 
 
 def _size_until_at(job: Job) -> float | None:
-    """Return the end of the wait for the size of the snapshot. A first round knows no cost.
+    """Return until when the next round waits for the only number of nodes that can load the last snapshot. None: enough
+    are ready, or any size can. A first round waits the least time, because it knows no cost.
 
     Rule "Fixed shards": If its snapshot fits only one size, a job waits for that size for as long as going back would
     cost, at least a minute and at most the join timeout.
     Why: A smaller round would go back to the script's checkpoint.
     Checked in tests/daemon/unit/core/rescue/test_awaited.py.
+
+    For example, a snapshot fits only 4 nodes, and a round of 3 would repeat 5 minutes. The job waits 5 minutes for a
+    fourth node.
     """
     since_at = job.enough_at if job.round is None else job.round.broken_at
     if since_at is None or shape.seatable(job) >= _fitting_nodes(job):

@@ -10,7 +10,8 @@ from rendezvousd.core.durability import InHistory, InRecord, OnNodes
 
 
 class ResizeCost(Struct, frozen=True):
-    """The least `Recap.resize_cost_s` of a round. Only some nodes may know of the script's last checkpoint."""
+    """The seconds of training that the job would lose if the round after `round` had another size, and could not load
+    its snapshot. It is the least that any node reports, because only some may know of the script's last checkpoint."""
 
     round: int
     seconds: int

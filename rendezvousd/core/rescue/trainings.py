@@ -15,7 +15,8 @@ from rendezvousd.core.work import Work
 
 
 def note(job: Job, work: Work) -> Job:
-    """Return the job that knows the trainings which a node reports.
+    """Add the paths under which a node's workers save their rescues to `job.rescue.trainings`, and keep the first
+    lineage that a node reports.
 
     Rule "Trainings": The job stores the path of each training that a worker has used under `--rescue`, and sends the
     list to all nodes. A job that continues the lineage of the last one begins with its list, unless that one succeeded.
@@ -31,19 +32,22 @@ def note(job: Job, work: Work) -> Job:
 
 
 def note_rescue_from(job: Job, work: Work) -> Job:
-    """Return the job that knows how a later one would continue it. `work` is that of a node of its last round."""
+    """Remember the value of `--rescue-from` with which a later job could continue this one. `work` is that of a node of
+    the last round."""
     if work.for_rescue.rescue_from in ("", job.rescue.rescue_from):
         return job
     return replace(job, rescue=replace(job.rescue, rescue_from=work.for_rescue.rescue_from))
 
 
 def rescue_from(job: Job) -> str:
-    """Return that value once the job has ended and has left its rescues."""
+    """Return the value of `--rescue-from` with which a later job can continue this one. Empty: this job still runs or
+    has succeeded, or no node has reported one."""
     return "" if job.ending is None or job.ending.outcome is Outcome.SUCCEEDED else job.rescue.rescue_from
 
 
 def inherited(old: Job, report: NodeReport) -> tuple[str, ...]:
-    """Return the trainings with which a job begins that this node founds in place of `old`."""
+    """Return the paths of the rescues that a new job takes over from its predecessor `old`. Empty unless its first node
+    continues the same lineage, as after a requeue, and `old` has not succeeded."""
     work = report.work
     continues = (
         work is not None

@@ -32,8 +32,9 @@ GRACE_S = 300.0
 
 
 def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: Limits, now: float) -> Job:
-    """Return the job in which this node leaves after an agreed stop. Without workers in a running round or a rescue, or
-    without a grace, it leaves at once."""
+    """Let the node `uid` leave with `departure`, after all workers of its round have stopped at one step and saved
+    their state within `grace_s`. Without workers in a running round or a rescue, or without a grace, it leaves at
+    once."""
     node = job.nodes.get(uid)
     if job.ending is not None or uid in job.gone:
         return job
@@ -48,7 +49,8 @@ def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: 
 
 
 def break_if_held(job: Job, uid: NodeUid, now: float) -> Job:
-    """Break the round if this drained node could not wait for the agreed stop, and holds its workers for a rescue."""
+    """Break the round at once if the node `uid` could not wait for the agreed stop, and already holds its workers to
+    rescue their step."""
     round_, node = job.running, job.nodes.get(uid)
     if round_ is None or round_.stop is None or node is None or node.work is None or node.worker_group is None:
         return job
@@ -57,7 +59,8 @@ def break_if_held(job: Job, uid: NodeUid, now: float) -> Job:
 
 
 def resume(job: Job, limits: Limits, now: float) -> Job:
-    """Return the job after its round was recovered. Nodes that were drained before leave now."""
+    """Continue the drains that were requested while the job was recovering an earlier daemon's round, now that it has
+    adopted that round."""
     for node in sorted(job.nodes.values(), key=lambda node: node.arrival):
         if node.drain is not None and node.leaving is None:
             job = _drain(job, node, node.drain, GRACE_S, limits, now)
@@ -74,13 +77,14 @@ def _drain(job: Job, node: Node, departure: Departure, grace_s: float, limits: L
 
 
 def _to_stop(job: Job) -> Round | None:
-    """Return the round whose workers get the grace of a drain: it runs, or is being rescued."""
+    """Return the round to which an agreed stop applies: the running one, or the broken one whose last step is still
+    being rescued. None: there is none."""
     return job.round if rescue.goes_on(job) else job.running
 
 
 def want(job: Job, cause: Cause, grace_s: float, now: float) -> Job:
-    """Return the job whose running round stops between two steps. `cause`: why it breaks then. If a stop was wanted
-    before, it continues, and the earlier end of the two graces counts."""
+    """Ask the workers of the running round to stop between two steps within `grace_s`, by setting `round.stop`. The
+    round then breaks with `cause`. If a stop was wanted before, it continues, and the earlier deadline counts."""
     round_, until_at = _to_stop(job), now + grace_s
     if round_ is None:
         return job
@@ -92,30 +96,35 @@ def want(job: Job, cause: Cause, grace_s: float, now: float) -> Job:
 
 
 def want_or_break(job: Job, cause: Cause, grace_s: float, now: float) -> Job:
-    """Return the job whose running round stops between two steps, or without a grace at once."""
+    """Ask the workers of the running round to stop between two steps within `grace_s`. If `grace_s` is 0, break the
+    round with `cause` at once."""
     return want(job, cause, grace_s, now) if grace_s > 0 else add_cause(job, cause, now)
 
 
 def due_at(job: Job) -> float | None:
-    """Return when the workers are stopped in any case. None: no agreed stop is wanted."""
+    """Return when the grace of the agreed stop ends, and the workers are stopped in any case. None: no agreed stop is
+    wanted."""
     round_ = _to_stop(job)
     return None if round_ is None or round_.stop is None else round_.stop.until_at
 
 
 def wakes_at(job: Job) -> float | None:
-    """Return when `advance` has something to do. None: only after a report."""
+    """Return when the agreed stop next needs a timer: the end of its wait for a checkpoint, or else of its grace. None:
+    no stop is wanted."""
     until_at = saves.stop_until_at(job) if job.counts.refused else None
     return due_at(job) if until_at is None else until_at
 
 
 def grace_left_s(job: Job, now: float) -> float:
-    """Return how long the workers of a drained node may still take."""
+    """Return the seconds that are left of the agreed stop's grace, for the workers of a drained node. GRACE_S if no
+    stop is planned yet."""
     until_at = due_at(job)
     return GRACE_S if until_at is None else max(0.0, until_at - now)
 
 
 def advance(job: Job, limits: Limits, now: float) -> Job:
-    """Return the job after the next step of its agreed stop, if it is time for one.
+    """Take the agreed stop one step further: fix the call at which all workers stop once every member has promised one,
+    and break the round when they have ended or the grace is over.
 
     Rule "Agreed stop": Before a node is drained, all workers of the round stop at the same call of `should_stop()`: the
     greatest call that any node has promised not to pass. The round breaks when all have ended, or after the grace, and
@@ -125,6 +134,8 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
 
     While the nodes agree, the workers wait for some milliseconds. If the daemon is lost at this moment, they go on
     after 30 s, and the next daemon asks again.
+
+    For example, node a promises not to pass call 41, and node b call 42. All workers then stop at call 42.
     """
     round_, counts = job.round, job.counts
     if job.ending is not None or round_ is None or (round_.stop is None and not counts.promised):
@@ -150,8 +161,8 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
 
 
 def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
-    """Break the round, if it runs, and let the drained nodes leave. Without other nodes, the job has ended, unless lost
-    ones may return."""
+    """Complete the agreed stop: break the round if it still runs, and let the drained nodes leave. If all nodes are
+    drained and no lost one may return, the job ends as DRAINED."""
     plan = round_.stop
     assert plan is not None
     in_order = sorted(job.nodes.values(), key=lambda node: (node.uid != plan.cause.uid, node.arrival))
@@ -177,7 +188,8 @@ def _is_rescued(job: Job) -> bool:
 
 
 def _with_loss(job: Job, cause: Cause, round_: Round, plan: StopPlan) -> Cause:
-    """Return the cause of a drained job, with the reason if its workers have not saved their state."""
+    """Add a note to `cause`, the cause of a drained job, if its workers have not saved their state because the round
+    broke or the grace ended."""
     lost = "the last step" if job.rescue.has_shards else "the state"  # the nodes still write their newest snapshot
     if round_.cause is not None:
         return replace(cause, note=f"{lost} was not saved: {round_.cause.text}", failure=round_.cause.failure)

@@ -12,23 +12,29 @@ from rendezvousd.core.settings import Limits
 
 
 def note_options(job: Job) -> Job:
-    """Return the job whose present options an operator has just set."""
+    """Record the job's present sizes and `max_restarts` as a decision of an operator. Nodes keep it, and return it to
+    the next daemon."""
     job = _with(job, steered=_steered(job))
     return replace(job, scaling=replace(job.scaling, has_learned_options=False))
 
 
 def note_removal(job: Job, node: Node, by: str, reason: str) -> Job:
+    """Record that the operator `by` has removed `node`, so that a launcher that comes back with its name can be shown
+    why."""
     others = (removal for removal in job.scaling.decisions.removals if removal.node_name != node.name)
     removal = Removal(node_name=node.name, text=f"{by}: {reason}" if reason else by)
     return _with(job, removals=(*others, removal)[-REMOVALS_KEPT:])
 
 
 def note_store(job: Job) -> Job:
+    """Record that the job has written to its own key-value store, so that a daemon without memory notices the loss of
+    that content."""
     return job if job.scaling.decisions.has_store else _with(job, has_store=True)
 
 
 def inherit(job: Job, old: Job) -> Job:
-    """Return a new job with what its launchers must know of the job before it."""
+    """Copy into a new `job` what operators have decided about its predecessor `old`, for its launchers: that they
+    closed it, or which nodes they removed."""
     cause = None if old.ending is None else old.ending.cause
     closed = cause.text if cause is not None and cause.kind is CauseKind.OPERATOR else ""
     removals = old.scaling.decisions.removals if old.ending is None else ()
@@ -36,12 +42,16 @@ def inherit(job: Job, old: Job) -> Job:
 
 
 def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
-    """Return the job with the decisions that this node has kept, if they are newer.
+    """Take over the operators' decisions that the reporting node has kept from an earlier daemon, if they are newer
+    than the job's. They may change `job.spec`.
 
     Rule "Decisions last": Nodes keep the options that an operator has set, and return them to the next daemon. Options
     that this daemon has stored, or has got from an operator, come first.
     Why: A job outlives a daemon without memory, and would otherwise fail at its old `--max-restarts`.
     Checked in tests/daemon/sim/test_decisions.py.
+
+    For example, an operator raises `--max-restarts` from 3 to 10, and the daemon restarts. The first node that returns
+    restores the 10.
     """
     if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
         return job
@@ -68,7 +78,8 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
 
 
 def are_kept(job: Job) -> bool:
-    """Return whether a node of this job would return the decisions to the next daemon."""
+    """Return whether any node of the job would return the operators' decisions to the next daemon. Nodes of stock
+    torchrun do not."""
     return any(node.work is not None for node in job.nodes.values())
 
 

@@ -11,7 +11,9 @@ from rendezvousd.core.round import Round
 
 
 def note_world_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:
-    """A refusal is remembered, because the workers of the next round would offer that size again."""
+    """Set `job.node_counts` to the sizes of rounds whose world size is a multiple of `multiple_of` and divides
+    `divisor_of`, as the workers demand. `refuses`: they cannot train at the size of `round_`. That size is then never
+    tried again, although the workers of the next round would offer it."""
     if refuses:
         job = replace(
             job, scaling=replace(job.scaling, refused_counts=job.scaling.refused_counts | {len(round_.seats)})
@@ -20,14 +22,16 @@ def note_world_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int,
 
 
 def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> tuple[int, ...]:
-    """Return the numbers of nodes that give a world size at which the workers can train. Empty: the daemon cannot
-    help, so the workers fail at a wrong size. Either nodes have different numbers of workers, or `--nnodes` has no
-    such number.
+    """Return the numbers of nodes that give a world size at which the workers can train. Empty: the daemon cannot help,
+    so the workers fail at a wrong size. Either nodes have different numbers of workers, or `--nnodes` has no such
+    number.
 
     Rule "Global batch": If workers report that they can continue their training only at some world sizes, each round
     has such a size, and the other nodes are spares. Workers that refuse a size use no restart.
     Why: A trainer that reads its step with another global batch skips or repeats samples.
     Checked in tests/daemon/unit/core/scaling/test_work.py.
+
+    For example, with 8 workers on each node, `multiple_of` 1 and `divisor_of` 48, the result is 1, 2, 3 and 6.
     """
     slots, options = round_.master.slots, job.agreed
     if round_.world_size != slots * len(round_.seats) or divisor_of % slots:

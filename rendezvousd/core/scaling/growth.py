@@ -24,6 +24,8 @@ def growth_due_at(job: Job) -> float | None:
     Checked in tests/daemon/unit/core/scaling/test_growth.py.
 
     A round that breaks lets in all nodes that wait. When one member has finished, no more are let in.
+
+    For example, with a delay of 5 s, nodes arrive at 0, 2 and 4 s. The round breaks once, at 9 s.
     """
     round_, spec = job.running, job.spec
     if round_ is None or job.waiting_at is None or spec.grow is Grow.NEVER or not has_room(job):
@@ -53,7 +55,7 @@ def missing(job: Job) -> int:
 
 
 def _backed_off_until(job: Job, waiting_at: float) -> float:
-    """Return until when the growth back-off delays nodes that have waited since `waiting_at`.
+    """Return the earliest instant at which the growth back-off lets in nodes that have waited since `waiting_at`.
 
     They wait twice as long as the nodes before them, but not beyond the growth back-off window after the last
     admission.
@@ -73,7 +75,8 @@ def backs_off(job: Job) -> bool:
 
 
 def admit_waiting(job: Job, now: float) -> Job:
-    """Return the job with a record that its round is broken now to let nodes in."""
+    """Record in the growth back-off that the round is broken at `now` to let nodes in, and how long they have waited.
+    The next newcomers wait twice as long."""
     assert job.waiting_at is not None
     return replace(
         job,
@@ -90,7 +93,8 @@ def has_room(job: Job) -> bool:
 
 
 def joining(job: Job) -> int:
-    """Return how many of the waiting nodes the shape of the job lets into the running round."""
+    """Return by how many nodes the running round would grow if it were formed again now. Waiting nodes that do not fit
+    its node multiple, segments or roles do not count."""
     assert job.running is not None
     if job.node_counts or job.lineup.places:
         return max(0, shape.fit(job, min(job.spec.wanted_nodes, shape.seatable(job))) - len(job.running.seats))
@@ -100,7 +104,8 @@ def joining(job: Job) -> int:
 
 
 def note_waiting(job: Job, now: float) -> Job:
-    """Return the job with `waiting_at` set or cleared. Only ready nodes count."""
+    """Set `job.waiting_at` when ready nodes first could enlarge the running round, and clear it when none can. The
+    growth delay counts from that instant."""
     job = _note_loss(job)
     waits = job.running is not None and joining(job) > 0
     if waits == (job.waiting_at is not None):
@@ -109,12 +114,15 @@ def note_waiting(job: Job, now: float) -> Job:
 
 
 def _note_loss(job: Job) -> Job:
-    """Return the job that knows whether its rounds lack nodes that were lost.
+    """After a round has broken because a node was lost or left, remember its size in `job.scaling.full_size`. Later
+    rounds grow back to that size without the growth back-off.
 
     Rule "Lost places": The growth back-off does not delay nodes that take the places of lost ones. A node that is lost
     soon after its own admission leaves no such place.
     Why: The back-off is for nodes that come and go, and the job would run at a part of its size for minutes.
     Checked in tests/daemon/unit/core/scaling/test_growth.py.
+
+    For example, a round of 8 nodes loses one, and goes on with 7. Its replacement waits only for the growth delay.
     """
     round_ = job.round
     if round_ is None or round_.broken_at is None or round_.cause is None or not round_.final:
@@ -130,11 +138,15 @@ def _note_loss(job: Job) -> Job:
 
 
 def backoff_after(job: Job, round_: Round) -> GrowthBackoff:
-    """Return the growth back-off after `round_` broke. Its root cause must be known.
+    """Return the growth back-off after `round_` broke: how long the next round must run before it is broken for growth,
+    and the count of short rounds. The root cause must be known.
 
     Rule "Growth back-off": Nodes that arrive one by one wait twice as long each time.
     Why: Growth must not prevent progress.
     Checked in tests/daemon/unit/core/scaling/test_growth.py.
+
+    For example, a round fails 20 s after it has let nodes in. The next round then runs for at least 40 s before it
+    grows.
     """
     assert round_.broken_at is not None
     timing, backoff = job.spec.timing, job.scaling.backoff

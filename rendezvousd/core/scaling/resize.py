@@ -24,12 +24,16 @@ ANSWER_S = 10.0  # a node answers within milliseconds
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after the next step of a change of its size, if one is due.
+    """If the running round must grow, shrink or replace a bad node, ask its members whether their workers can leave.
+    Stop the round once none is busy, and no awaited checkpoint is missing.
 
     Rule "Busy workers": A change of size waits until no worker is in a phase or between two steps. A worker that is
     late in leaving a broken round is killed only if it hangs, or if another one has the state.
     Why: What the job chooses to do must cost no work.
     Checked in tests/daemon/unit/core/scaling/test_work.py.
+
+    For example, a spare arrives while rank 0 is in the phase "save". The round trains on, and stops when that phase is
+    over.
     """
     round_, change, cause = job.running, job.scaling.change, _wanted(job, now)
     if round_ is None or cause is None:
@@ -50,7 +54,8 @@ def settle(job: Job, now: float) -> Job:
 
 
 def due_at(job: Job) -> float | None:
-    """Return when `settle` has something to do. None: only after a report."""
+    """Return when a change of the round's size next needs a timer: the end of the growth delay, of the wait for the
+    members' answers, or of the wait for a checkpoint. None: only a report advances it."""
     if job.failures.silence.nodes:
         return None
     if (change := job.scaling.change) is None:
@@ -65,7 +70,8 @@ def has_surplus(job: Job) -> bool:
 
 
 def waits_for(job: Job) -> Node | None:
-    """Return a node whose busy worker delays the change. None: there is none."""
+    """Return the node whose busy worker delays a change of the round's size, the first by arrival. None: there is
+    none."""
     waits = job.scaling.change.waits.items() if job.scaling.change is not None else ()
     busy = (node for uid, why in waits if why and (node := job.nodes.get(NodeUid(uid))) is not None)
     return min(busy, key=lambda node: node.arrival, default=None)
@@ -124,7 +130,8 @@ def _with(job: Job, change: SizeChange | None) -> Job:
 
 
 def answered(change: SizeChange, node: Node) -> SizeChange:
-    """Return the change with the present answer of this member."""
+    """Update a pending `change` of size with the answer in `node.work`: whether one of its workers is busy, and whether
+    all would save their state in an agreed stop."""
     work, group = node.work, node.worker_group
     if work is None or not work.for_scaling.answers or group is None or group.round_uid != change.round_uid:
         return change

@@ -27,7 +27,8 @@ FIRST_WAIT_MAX_S = 900.0
 
 
 def note(job: Job, node: Node, work: Work, before: Work | None, now: float) -> Job:
-    """Return the job with what this node has reported of its checkpoints. `before`: what it had reported."""
+    """Merge the script's checkpoints that `work` reports into the job, and record how much training of `node` is
+    unsaved. `before`: the node's previous work."""
     if work.for_scaling.checkpoints != NO_CHECKPOINTS:
         known = job.scaling.checkpoints.merge(work.for_scaling.checkpoints)
         job = job if known == job.scaling.checkpoints else replace(job, scaling=replace(job.scaling, checkpoints=known))
@@ -69,7 +70,8 @@ def is_saved(job: Job) -> bool:
 
 
 def _at_stake(job: Job) -> SaveAnswers | None:
-    """Return the answers of the running round. None: a break would lose nothing that a wait could keep."""
+    """Return what the members of the running round report about their unsaved steps. None: a break would lose nothing
+    that waiting for a checkpoint could keep."""
     round_, answers = job.running, job.scaling.save_answers
     if (
         round_ is None
@@ -83,13 +85,16 @@ def _at_stake(job: Job) -> SaveAnswers | None:
 
 
 def growth_until_at(job: Job) -> float | None:
-    """Return until when the nodes that could join wait for a save. None: they do not.
+    """Return until when a growth of the running round waits for the script's next checkpoint. None: it does not wait.
 
     Rule "Grow after a save": A job with unsaved steps grows after its next checkpoint, unless repeating them takes its
     members less time in all than the new nodes would wait. If it has never saved, they wait for as long as it had
     trained at their arrival, within limits.
     Why: A join would discard up to a whole interval between two checkpoints.
     Checked in tests/daemon/unit/core/scaling/test_saves.py.
+
+    For example, 8 members have 20 unsaved minutes, and the next save is due in 10. One new node waits for it, because 8
+    x 20 exceeds 1 x 10.
     """
     answers, change, round_ = _at_stake(job), job.scaling.change, job.running
     if answers is None or change is None or round_ is None or job.waiting_at is None or not change.grows:
@@ -106,17 +111,22 @@ def growth_until_at(job: Job) -> float | None:
 
 
 def _blind_wait_s(unsaved_s: float) -> float:
-    """Return the wait for a save whose time is not known. The script may save no more."""
+    """Return how long to wait for a checkpoint whose time is unknown: as long as the unsaved training has lasted, from
+    FIRST_WAIT_MIN_S to FIRST_WAIT_MAX_S. The script may never save again."""
     return min(max(unsaved_s, FIRST_WAIT_MIN_S), FIRST_WAIT_MAX_S)
 
 
 def stop_until_at(job: Job) -> float | None:
-    """Return until when the agreed stop of workers that cannot stop by themselves waits for a save. None: it does not.
+    """Return until when a planned stop waits for the script's next checkpoint, if its workers never call
+    `should_stop()`. None: it does not wait.
 
     Rule "Stop after a save": A stop with a grace waits for the script's next checkpoint, unless that is known to come
     too late, or the script handles SIGTERM. The wait leaves the workers their `--shutdown-timeout`.
     Why: The grace is the time that an operator or a provider has given to keep the work.
     Checked in tests/daemon/unit/core/scaling/test_saves.py.
+
+    For example, a node is drained with a grace of 10 minutes, and the script saves every 5. The round breaks right
+    after the next save.
     """
     answers, round_, counts = _at_stake(job), job.running, job.counts
     if answers is None or round_ is None or round_.stop is None or answers.hurried:
@@ -134,7 +144,7 @@ def stop_until_at(job: Job) -> float | None:
 
 
 def awaited(job: Job) -> str:
-    """Return the change that waits for a save, for people. Empty: none does."""
+    """Return a line for people if a stop or a growth waits for the script's next checkpoint. Empty: none does."""
     round_, change = job.running, job.scaling.change
     if round_ is not None and round_.stop is not None and job.counts.refused and stop_until_at(job) is not None:
         return f"the workers stop after the script's next checkpoint: {round_.stop.cause.text}"

@@ -13,7 +13,8 @@ from rendezvousd.core.durability import InRecord, OnNodes, Transient
 
 
 class GrowthBackoff(Struct, frozen=True, kw_only=True):
-    """Limits on growth, and the count of short rounds."""
+    """How long a job delays its next growth because the last ones came too fast, and how many of its rounds in a row
+    were short."""
 
     required_s: float = 0.0  # a round must run this long before it is broken for growth
     short_rounds: int = 0  # in a row
@@ -33,7 +34,8 @@ class SizeChange(Struct, frozen=True, kw_only=True):
 
 
 class SaveAnswers(Struct, frozen=True, kw_only=True):
-    """The sum of the `Work.unsaved` of one round. See scaling.saves. The maps are sets of node uids."""
+    """What the members of one round report about their unsaved training, summed up from their `unsaved`. See saves.py.
+    The maps are sets of node uids."""
 
     round: int = 0
     answering: Map[str, None] = Map()

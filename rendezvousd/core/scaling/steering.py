@@ -16,9 +16,8 @@ from rendezvousd.core.scaling.state import GrowthBackoff
 
 
 def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
-    """Return the job with the options that an operator has set. Nodes are still compared with the options that the job
-    was submitted with. If the running round has more nodes than allowed now, its last nodes become spares: see
-    scaling.resize.
+    """Set the sizes and the `max_restarts` of `event` in `job.spec`, for an operator. The original options stay in
+    `job.submitted`. If the running round now has too many nodes, resize.py makes its last ones spares.
 
     Rule "Steer": An operator may change `--nnodes` and `--max-restarts` of a live job. New nodes are still compared
     with the options that the job was submitted with. If a round has too many nodes, its last ones become spares.
@@ -50,7 +49,7 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
 
 
 def describe(event: OptionsChanged) -> str:
-    """Return who has changed what, for people."""
+    """Return a line for people that says which operator has set which options of the job, and why."""
     target = f", a target of {event.target_nodes} nodes" if event.target_nodes else ""
     nodes = nnodes(event.min_nodes, event.max_nodes)
     text = f"{event.by} set --nnodes={nodes}{target} and --max-restarts={event.max_restarts}"

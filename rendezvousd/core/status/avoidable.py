@@ -16,7 +16,8 @@ SHARED_CACHE = "Give rdzvrun --compile-cache=DIR, with a folder that all hosts s
 
 
 class Costs(Struct, frozen=True, kw_only=True):
-    """Sums over the rounds of a job. Histories store them."""
+    """The time that a job has spent on blocking checkpoints and on compiling, summed over its rounds. Histories store
+    it."""
 
     checkpoints_s: float = 0.0
     checkpoints: int = 0
@@ -28,7 +29,7 @@ class Costs(Struct, frozen=True, kw_only=True):
     warm_s: float = 0.0  # the least that any worker has compiled before a first step
 
     def after(self, tally: Tally) -> Costs:
-        """Return the costs with those of one more round."""
+        """Return these sums with the times in `tally`, those of one more round, added."""
         compiles_again = bool(self.warm_s and tally.compiled_s)
         return replace(
             self,
@@ -44,7 +45,8 @@ class Costs(Struct, frozen=True, kw_only=True):
 
 
 def advice(costs: Costs, total_s: float) -> list[str]:
-    """Return a sentence for each cost that matters in a job of this length, with its fix.
+    """Return a sentence with a remedy for each avoidable cost, blocking checkpoints or cold compiles, that matters in a
+    job of `total_s` seconds.
 
     Rule "Avoidable costs": Checkpoints and cold compiles are named if they take over 0.5 % of a job. Rarer checkpoints
     are advised only if snapshots reach shared storage, and never rarer than hourly.

@@ -45,7 +45,8 @@ _ABOUT = {
 
 
 def waits_for(job: Job) -> WaitsFor | None:
-    """Return what the job waits for. None: it has ended, or a round runs."""
+    """Return what keeps the job from its next round, such as workers that must stop or missing nodes. None: it has
+    ended, or a round runs."""
     if job.ending is not None or (job.recovering is None and job.running is not None):
         return None
     if job.recovering is not None:
@@ -64,7 +65,8 @@ def waits_for(job: Job) -> WaitsFor | None:
 
 
 def explain(job: Job, now: float) -> str:
-    """Return the line. Looks at every node only if the line names some.
+    """Return one line for people that says what the job does or waits for, such as "round 3 runs: 2 nodes, 16 ranks".
+    It looks at every node only if the line names some.
 
     Rule "Explain": At every moment one line explains why the job is in its state and what it waits for.
     Why: No node waits without a reason that people can read.
@@ -82,7 +84,8 @@ def explain(job: Job, now: float) -> str:
 
 
 def about(job: Job) -> About:
-    """Return what `explain` is about."""
+    """Return the category of the line that `explain` returns, such as an outage, so that clients need not parse its
+    wording."""
     if job.ending is not None or job.recovering is not None:
         return About.OTHER
     if silence.is_taken_over(job):
@@ -97,7 +100,8 @@ def about(job: Job) -> About:
 
 
 def about_for_operator(job: Job) -> About:
-    """Return what `about` does, in more detail. It may look at every node."""
+    """Return the category of the job's explanation as `about` does, but also distinguish waits for a service and for
+    health checks. It may look at every node."""
     if waits_for(job) is None and readiness.is_awaited(job):
         return About.AWAITS_SERVICE
     is_checking = waits_for(job) is WaitsFor.STOPPING and not busy_worker(job) and _only_checks(_stopping(job))
@@ -105,19 +109,22 @@ def about_for_operator(job: Job) -> About:
 
 
 def about_spare(job: Job) -> About:
-    """Return what `explain_spare` is about."""
+    """Return the category of the line that `explain_spare` returns, such as NO_ROOM, so that clients need not parse its
+    wording."""
     if job.running is None or silence.is_taken_over(job):
         return about(job)
     return About.OTHER if _is_silence_shown(job) else About.NO_ROOM
 
 
 def cause_at(job: Job, text: str) -> int:
-    """Return where an explanation of this job begins to repeat why its last round broke. 0: nowhere."""
+    """Return the index in `text`, an explanation of this job, at which "; round N broke because" begins. 0: it has no
+    such part."""
     return 0 if job.round is None else max(0, text.find(_broke(job.round)))
 
 
 def growth_needs(job: Job) -> str:
-    """Return what spares lack to join the running round, for people. Empty: nothing."""
+    """Return for people why the waiting nodes cannot enlarge the running round, such as "a round needs a multiple of 4
+    nodes". Empty: no such constraint holds them back."""
     round_ = job.running
     if round_ is None or round_.done or len(round_.seats) >= min(job.spec.max_nodes, job.spec.wanted_nodes):
         return ""
@@ -144,8 +151,8 @@ def _only_checks(stopping: Iterable[Node]) -> bool:
 
 
 def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | None = None) -> str:
-    """Return why a spare waits, in one line for its own user, who may have wanted a new job. `moves`: the
-    daemon does. `node`: the spare; None: any."""
+    """Return one line that says why a spare gets no seat, for its own user, who may have wanted a new job. `moves`: the
+    daemon can move between the job's nodes. `node`: the spare; None: any."""
     round_ = job.running
     if round_ is None or silence.is_taken_over(job):
         return explain(job, now)
@@ -202,7 +209,8 @@ def busy_node(job: Job) -> Node | None:
 
 
 def busy_worker(job: Job) -> str:
-    """Return what the worker on `busy_node` does, for people. Empty: there is none."""
+    """Return for people which busy worker delays a change of size or the next round, and what it does. Empty: none
+    does."""
     node = busy_node(job)
     return (
         ""
@@ -212,7 +220,8 @@ def busy_worker(job: Job) -> str:
 
 
 def detail_at(job: Job, text: str) -> int:
-    """Return where an explanation of this job has more than the number of its running round. 0: at its beginning."""
+    """Return the length of the heading "round N runs: " at the beginning of `text`, an explanation of this job. 0: it
+    has no such heading."""
     heading = "" if job.running is None else _runs(job.running)
     return len(heading) if text.startswith(heading) else 0
 
@@ -287,7 +296,8 @@ def _awaited_services(job: Job) -> str:
 
 
 def getting_ready(job: Job) -> str:
-    """Return which nodes start workers beside the running round. Empty: none."""
+    """Return a line for people that names the nodes that start replacement workers while the others train. Empty: none
+    does."""
     if job.running is None or not (count := job.counts.getting_ready):
         return ""
     nodes = (n for n in job.nodes.values() if n.usable and n.gets_ready and n.offer_state is OfferState.UNREADY)
@@ -295,7 +305,8 @@ def getting_ready(job: Job) -> str:
 
 
 def _sitting_out(job: Job, now: float) -> str:
-    """Return which nodes sit out, for how long and why, as the end of a longer line. Empty: none."""
+    """Return a text that begins with "; " and names the nodes that get no seat for now, with the reasons: a pause, a
+    failed health check or another script. Empty: there are none."""
     if not job.counts.sitting_out:
         return health.explain(job) + programs.explain(job)
     nodes = [n for n in job.nodes.values() if n.cooling_until_at is not None and n.leaving is None]
@@ -329,7 +340,8 @@ def _gathering(job: Job, now: float) -> str:
 
 
 def _waiting(job: Job, now: float) -> str:
-    """Return what a gathering job waits for."""
+    """Return for people what a job without a running round waits for, and for how long, such as "1 of 2 nodes joined,
+    590 s left"."""
     spec = job.spec
     match waits_for(job):
         case WaitsFor.STOPPING:
@@ -392,6 +404,7 @@ def _count(count: int, what: str) -> str:
 
 
 def _names(nodes: Iterable[Node]) -> str:
-    """Return the names of the first nodes by arrival, so that the line changes only when these change."""
+    """List the names of the first few `nodes` by arrival, with the number of the others, so that the line changes only
+    when those change."""
     named = list(nodes)
     return listed([n.name for n in nsmallest(NAMES_MAX, named, key=lambda n: n.arrival)], total=len(named)) or "no node"

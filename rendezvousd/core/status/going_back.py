@@ -27,7 +27,8 @@ def note(job: Job, number: int, work: Work) -> Job:
 
 
 def note_reached(job: Job, reached: Reached | None) -> Job:
-    """Return the job that knows of this step. Rounds that the job does not have are ignored."""
+    """Record `reached` as the last step that the job's workers have finished, if it is later than the known one. A step
+    of a round that the job does not have is ignored."""
     known = job.status.reached
     if reached is None or reached.round > job.watermark.round or (known is not None and reached <= known):
         return job
@@ -35,7 +36,8 @@ def note_reached(job: Job, reached: Reached | None) -> Job:
 
 
 def went_back(job: Job) -> str:
-    """Return how the last round went back, for people. Empty: it did not."""
+    """Return a line for people if the last round began at an earlier step than the job had reached, with the reason.
+    Empty: it did not."""
     return job.status.went_back if job.status.went_back_round == job.watermark.round else ""
 
 

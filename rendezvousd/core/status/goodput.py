@@ -33,7 +33,7 @@ Entries: TypeAlias = tuple[tuple[Doing, float], ...]  # the same as it is stored
 
 
 class Stretch(Struct, frozen=True):
-    """The steps of one round that count as kept."""
+    """The steps of one round that no later round has repeated so far, with the seconds that they took."""
 
     cause: CauseKind | None
     last_step: float
@@ -42,7 +42,8 @@ class Stretch(Struct, frozen=True):
 
 
 class RoundTime(Struct, frozen=True, kw_only=True):
-    """What is known of a round whose workers have run."""
+    """The times of one round whose workers have run: the job's time by state before and during it, and the tally that
+    its nodes have reported."""
 
     uid: str
     cause: CauseKind | None  # that broke the round before
@@ -54,7 +55,8 @@ class RoundTime(Struct, frozen=True, kw_only=True):
 
 
 class TimeCorrections(Struct, frozen=True, kw_only=True):
-    """The corrections of one job. The last round is open, because its tallies may arrive after its end."""
+    """The amounts by which a job's time by state must be corrected to show its goodput, such as training time that was
+    really set-up or repeated steps. The last round is open, because its tallies may arrive after its end."""
 
     has_steps: bool = False  # workers have reported a step, so time without a tally is set-up
     is_measured: bool = False  # they have timed steps with numbers; otherwise the goodput is an upper bound
@@ -69,14 +71,16 @@ class TimeCorrections(Struct, frozen=True, kw_only=True):
 
 
 def adopt(by_state: Spent) -> TimeCorrections:
-    """Return the corrections of a history that had none. Its training stays training."""
+    """Return the corrections for a history that an older release has stored without any. Its time in TRAINING keeps
+    counting as training."""
     trained = [(cause, seconds) for (it, cause), seconds in by_state.items() if it is Activity.TRAINING]
     moves = [((Activity.SETTING_UP, cause), -seconds) for cause, seconds in trained]
     return TimeCorrections(closed=(*moves, *(((Activity.TRAINING, cause), seconds) for cause, seconds in trained)))
 
 
 def follow(corrections: TimeCorrections, job: Job, by_state: Spent) -> TimeCorrections:
-    """Return the corrections after a change of the job."""
+    """Update `corrections` after a change of `job`: note the end of a round's time when it stops, and open a new round
+    when all its workers run. `by_state`: the job's seconds in each state so far."""
     last, running = corrections.round, job.running if job.ending is None else None
     if last is not None and running is not None and running.uid == last.uid:
         # A restarted daemon has no running round until the nodes have returned it.
@@ -94,7 +98,8 @@ def follow(corrections: TimeCorrections, job: Job, by_state: Spent) -> TimeCorre
 
 
 def add_tally(corrections: TimeCorrections, tally: Tally, now: float) -> TimeCorrections:
-    """Return the corrections with the tally of one node."""
+    """Merge one node's `tally`, its measured time in steps and phases, into the open round of `corrections`. A tally of
+    another round is ignored. `now` is the job's age."""
     last = corrections.round
     if last is None or last.uid != tally.round_uid:
         return corrections
@@ -111,8 +116,8 @@ def add_tally(corrections: TimeCorrections, tally: Tally, now: float) -> TimeCor
 
 
 def add_step(corrections: TimeCorrections, step: int, now: float) -> TimeCorrections:
-    """Return the corrections with a step of a client that sends no tally. All time between two such steps counts as
-    work."""
+    """Record that a client that sends no tally has reached `step` at the job's age `now`. All time between two such
+    steps counts as work."""
     last = corrections.round
     if last is None or last.during is not None:
         return corrections
@@ -128,7 +133,8 @@ def add_step(corrections: TimeCorrections, step: int, now: float) -> TimeCorrect
 
 
 def time_spent(corrections: TimeCorrections, by_state: Spent) -> Spent:
-    """Return what the time of a job was spent on. Without steps, all time in which workers ran counts as training.
+    """Apply `corrections` to `by_state`, the job's seconds in each state, and return its seconds in each activity. If
+    the job reports no steps, all time in which workers ran counts as training.
 
     Rule "Goodput": Only the time in steps that were kept counts as training. Each node reports a tally of its round,
     also after the round's end. Without steps, the figure is marked as an upper bound.
@@ -154,8 +160,8 @@ def time_spent(corrections: TimeCorrections, by_state: Spent) -> Spent:
 
 
 def catch_up(counters: Spent, spent: Spent) -> Spent:
-    """Return counters that follow `spent` and never decrease. They have the same sum, so an activity that was counted
-    too much stands still, and the time that passes goes to the others."""
+    """Return `counters` advanced towards `spent` without decreasing any of them, as metrics require. Both have the same
+    sum, so an activity that was counted too much stands still, and the time that passes goes to the others."""
     behind = {doing: max(0.0, seconds - counters.get(doing, 0.0)) for doing, seconds in spent.items()}
     owed, gaps = dict.fromkeys(Activity, 0.0), dict.fromkeys(Activity, 0.0)
     for doing in {**counters, **spent}:  # by activity, because time with an earlier cause does not come again
@@ -167,7 +173,7 @@ def catch_up(counters: Spent, spent: Spent) -> Spent:
 
 
 def add(*entries: Iterable[tuple[Doing, float]]) -> Spent:
-    """Return the sums of all entries."""
+    """Sum the seconds of all `entries` by activity and cause."""
     found: Spent = {}
     for some in entries:
         for doing, seconds in some:
@@ -184,7 +190,8 @@ def _during(round_: RoundTime, by_state: Spent) -> Entries:
 
 
 def _close(corrections: TimeCorrections, by_state: Spent) -> tuple[Entries, tuple[Stretch, ...]]:
-    """Return the corrections and the kept steps of all rounds."""
+    """Settle the open round of `corrections`. Return all corrections, including those for its set-up, stalls and
+    repeated steps, and the steps of all rounds that are still kept."""
     last = corrections.round
     if last is None or (tally := last.tally) is None:
         return corrections.closed, corrections.kept
@@ -211,7 +218,8 @@ def _close(corrections: TimeCorrections, by_state: Spent) -> tuple[Entries, tupl
 def _split(
     round_: RoundTime, tally: Tally, total_s: float, stopping_s: float
 ) -> tuple[list[tuple[Activity, float]], float]:
-    """Return the parts of a round of `total_s`, and its time in finished steps. `stopping_s`: its agreed stop."""
+    """Divide the `total_s` seconds of a round into set-up, training, phases, stalls and so on, by its `tally`. Also
+    return its seconds in finished steps. `stopping_s`: the length of its agreed stop."""
     first_s = round_.first_at - sum(seconds for _, seconds in round_.before)
     steps_s = max(0.0, tally.worked_s - tally.phases_s - tally.rescues_s)
     step_s = steps_s / tally.intervals if tally.intervals else 0.0

@@ -32,7 +32,7 @@ from rendezvousd.core.status.explain import size_of
 
 
 class JobEventKind(enum.Enum):
-    """As in the protocol's JobEventKind."""
+    """The kinds of entries in a job's history, such as a node that joins or a round that breaks, as in the protocol."""
 
     NODE_JOINED = "node joined"
     NODE_LEFT = "node left"
@@ -49,7 +49,8 @@ class JobEventKind(enum.Enum):
 
 
 class JobEvent(Struct, frozen=True, kw_only=True, gc=False):
-    """Something that happened. `round` and `restarts_used` are those of the job after it."""
+    """One entry in a job's history, with a line for people. `round` and `restarts_used` are those of the job after
+    it."""
 
     kind: JobEventKind
     text: str  # one line for people
@@ -101,7 +102,8 @@ def activity(job: Job) -> Activity | None:
 
 
 def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list[JobEvent]:
-    """Return what these events have changed, in the order of its effects.
+    """Compare `before` with `job`, which `events` have made of it, and return the new entries for the job's history in
+    the order of their effects.
 
     Rule "History": Each node that comes or goes, each round and its end, and each request of an operator is an event.
     The times of a job's activities add up to its age.
@@ -141,7 +143,8 @@ def _nodes(before: Job | None, job: Job, events: Iterable[Event]) -> Iterator[Jo
 
 
 def _lost_after_silence(before: Job, job: Job, named: set[NodeUid]) -> Iterator[JobEvent]:
-    """Yield the losses of silent members, except those that an event has `named`."""
+    """Yield an entry for the history for each member that was silent in `before` and is lost in `job`, except those in
+    `named`, which have one already."""
     lost_at = job.status.losses[-1].at if job.status.losses else 0.0
     for uid, silent in sorted(before.failures.silence.nodes.items()):
         if uid not in job.nodes and uid not in named:
@@ -151,7 +154,8 @@ def _lost_after_silence(before: Job, job: Job, named: set[NodeUid]) -> Iterator[
 
 
 def _node(before: Job | None, job: Job, uid: NodeUid, event: Event) -> JobEvent | None:
-    """Return what changed for this node. None: nothing."""
+    """Return the history's entry for what `event` has done to the node `uid`: it has joined, left, was drained, refused
+    or lost. None: nothing of that."""
     node, old = job.nodes.get(uid), None if before is None else before.nodes.get(uid)
     name = event.report.name if isinstance(event, NodeReported) else old.name if old is not None else uid
     if (departure := job.gone.get(uid)) is not None:

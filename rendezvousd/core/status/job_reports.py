@@ -17,7 +17,8 @@ TURNS = 3
 
 
 def is_due(job: Job, age_s: float, events: Iterable[JobEvent]) -> bool:
-    """Return whether a long job is over, and has had a fault. A job that all nodes leave is over without an outcome."""
+    """Return whether a report file is written for this job: it is over, has run for longer than REPORT_AFTER_S, and has
+    had a fault. A job that all nodes leave is over without an outcome."""
     is_over = job.ending is not None or all(node.leaving is not None for node in job.nodes.values())
     if not is_over or age_s <= REPORT_AFTER_S:
         return False
@@ -32,6 +33,7 @@ def _is_fault(job: Job, event: JobEvent) -> bool:
 
 
 def wait_s(job: Job, uid: NodeUid) -> float:
-    """Return how long the claim of a node waits. Node 0 comes first, because people read its console."""
+    """Return for how many seconds the daemon delays the claim of the node `uid` to write the job's report. Low group
+    ranks come first, because people read the console of node 0."""
     group_rank = 0 if job.round is None else job.round.index.get(uid, TURNS)
     return TURN_S * min(group_rank, TURNS)

@@ -16,7 +16,8 @@ LOSS_SHOWN_S = 60.0  # far longer than a heartbeat
 
 
 def note(job: Job, uid: NodeUid) -> Job:
-    """Return the job in which this node is the notifier, if it is fitter for that than the present one.
+    """Make the node `uid` the notifier, the one launcher that runs the command of `--on-event`, if it is fitter for
+    that than the present one.
 
     Rule "Notifier": One launcher runs the command of `--on-event`. It keeps that task until it is lost, or a sounder
     one is there.
@@ -31,7 +32,8 @@ def note(job: Job, uid: NodeUid) -> Job:
 
 
 def note_end(job: Job, report: NodeReport) -> Job:
-    """Return the job that knows which launcher reports its end, so that the ones that leave later do not repeat it."""
+    """Remember which launcher has notified people that all nodes leave, so that those that leave later do not repeat
+    it. Forget it when a node reports that stays."""
     if report.work is not None and report.work.for_status.duties & REPORTS_END and not job.status.end_reporter:
         return replace(job, status=replace(job.status, end_reporter=report.uid))
     if job.status.end_reporter and report.leaving is None:
@@ -40,7 +42,8 @@ def note_end(job: Job, report: NodeReport) -> Job:
 
 
 def settle(job: Job) -> Job:
-    """Return the job with another notifier, if that is gone or has got a flaw. Only then it looks at every node."""
+    """Choose another launcher to run the command of `--on-event`, if the present one is gone or has become less fit.
+    Only then it looks at every node."""
     if not job.status.notifier_flaws or job.ending is not None:
         return job
     node = job.nodes.get(NodeUid(job.status.notifier))
@@ -52,6 +55,7 @@ def settle(job: Job) -> Job:
 
 
 def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
+    """Remember that `node` was lost, so that the notifier can report it."""
     lean = Node(uid=node.uid, name=node.name, arrival=node.arrival, spec=node.spec, machine=node.machine)
     return replace(
         job, status=replace(job.status, losses=(*job.status.losses, LostNode(lean, why, now))[-LOSSES_KEPT:])
@@ -59,6 +63,8 @@ def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
 
 
 def for_nodes(job: Job, now: float) -> Hosts:
+    """Return what all nodes receive about the job's hosts: which are bad or cleared, which launcher is the notifier,
+    and what it must report."""
     if not job.status.notifier:
         return Hosts(bad=tuple(case.verdict for case in job.failures.hosts.cases), cleared=job.failures.hosts.cleared)
     has_others = any(node.uid != job.status.notifier and node.leaving is None for node in job.nodes.values())
@@ -67,7 +73,8 @@ def for_nodes(job: Job, now: float) -> Hosts:
 
 
 def for_messages(job: Job, now: float) -> Hosts:
-    """Return what a command of `--on-event` must know about the hosts."""
+    """Return the bad, cleared, lost and silent hosts, and a lasting outage, from which the messages of `--on-event` are
+    made."""
     streak = job.failures.streak
     lasts = streak.outage is not None and streak.age_s - streak.outage.began_s >= OUTAGE_S
     return Hosts(
@@ -92,7 +99,9 @@ def _lost_host(loss: LostNode) -> LostHost:
 
 
 def _flaws(job: Job, node: Node) -> tuple[int, ...]:
-    """Return a sort key. If the host of the daemon dies, another node must be left to report that."""
+    """Return the sort key by which the notifier is chosen; the least wins. It prefers a node with more duties, then one
+    that is not silent, stays, is sound, and does not host the daemon. If that host dies, another node must be left to
+    report it."""
     duties = 0 if node.work is None else node.work.for_status.duties
     is_unsound = bool(node.unfit) or job.case_of(node) is not None
     leaves = node.leaving is not None or node.drain is not None

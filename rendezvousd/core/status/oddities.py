@@ -8,7 +8,8 @@ from rendezvousd.core.job import Job
 
 
 def oddities(job: Job) -> dict[str, str]:
-    """Return what alerts have found about each odd node, by its uid, for people."""
+    """Return by node uid a text for people about each node that needs a look: it differs from the others, has a slow
+    rank or other weights, or its host is suspected."""
     found = {uid: [text] for uid, text in job.diagnosis.odd.items()}
     if (round_ := job.running) is not None:
         known = alerts.of_round(job)

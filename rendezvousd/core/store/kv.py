@@ -120,7 +120,8 @@ class Namespace:
         return [key for key in self._listed[first : first + most] if key.startswith(prefix)]
 
     def _relist(self, key: str) -> None:
-        """Keep the sorted keys right after a change of this key."""
+        """Insert `key` into the sorted list of all keys, or remove it, after it was set or deleted. That list exists
+        only after the first `list_keys`."""
         if self._listed is not None:
             first, end = bisect_left(self._listed, key), bisect_right(self._listed, key)
             self._listed[first:end] = [key] if self.present(key) else []

@@ -26,7 +26,8 @@ NUMBER_DIGITS = 16  # hexadecimal; the order of the names is that of the numbers
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a call with an op id."""
+    """The remembered result of a store call with an op id. A retry of the call gets this result, and is not run
+    again."""
 
     what: str
     key: str
@@ -72,7 +73,8 @@ class Journal:
         self._note(item_name(at, queue), value)
 
     def op(self, op_id: str, done: Done) -> None:
-        """Record the call that made the last change."""
+        """Attach the op id and the result of a call to the last change, so that both are written together and a retry
+        finds them."""
         result = done.result
         fact: dict[str, Any] = {"id": op_id, "what": done.what, "key": done.key}
         if isinstance(result, bytes):
@@ -82,12 +84,14 @@ class Journal:
         self._entries[-1].op = (op_id, json.dumps(fact, separators=(",", ":")))
 
     def remembered(self, op_id: str, batch: int) -> None:
-        """Record that this op id was found in a record."""
+        """Note that the record of calls with the number `batch` has `op_id`, so that this record is kept while the id
+        is needed."""
         self._batch_of[op_id] = batch
         self._left[batch] = self._left.get(batch, 0) + 1
 
     def forgotten(self, op_id: str) -> None:
-        """Record that this op id is no longer needed."""
+        """Note that no retry of `op_id` is expected. The record of calls that has it is deleted once all its ids are
+        forgotten."""
         batch = self._batch_of.pop(op_id, None)
         if batch is None:
             return
@@ -97,7 +101,8 @@ class Journal:
             self._note(_op_name(batch), None)
 
     def take(self, *, records_max: int, bytes_max: int) -> Batch:
-        """Return the first changes that fit into these limits, at least one if there is any."""
+        """Remove the oldest unwritten changes from the journal, and return them as one batch within these limits. It
+        has at least one change if there is any."""
         records: dict[str, bytes | None] = {}
         ops: list[tuple[str, str]] = []
         size, taken = 0, self._taken
@@ -130,17 +135,18 @@ def item_name(at: int, queue: str) -> str:
 
 
 def number(name: str) -> int:
-    """Return the number in the name of an item, or of a record of calls. Raises ValueError."""
+    """Return the sequence number in the name of a record for a queue item (`q/<number>/<queue>`) or for calls
+    (`o/<number>`). Raises ValueError."""
     return int(name[2 : 2 + NUMBER_DIGITS], 16)
 
 
 def queue_of(name: str) -> str:
-    """Return the queue in the name of an item."""
+    """Return the name of the queue from the name of an item's record, `q/<number>/<queue>`."""
     return name[len(ITEMS) + NUMBER_DIGITS + 1 :]
 
 
 def ops_in(data: bytes) -> list[tuple[str, Done]]:
-    """Return the calls in a record, by op id. Raises ValueError."""
+    """Decode a record of remembered calls into pairs of an op id and its result. Raises ValueError."""
     found = []
     for fact in json.loads(data):
         if not isinstance(fact, dict) or not all(isinstance(fact.get(name), str) for name in ("id", "what", "key")):

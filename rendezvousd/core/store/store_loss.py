@@ -16,7 +16,8 @@ LOST = 'the daemon was restarted, and rdzv.Store(scope="job") has lost its conte
 
 
 def end(job: Job, now: float) -> Job:
-    """Return the job after a worker has called its lost store.
+    """Fail the job, because a worker has called the job's own key-value store, and a restart of the daemon has lost its
+    content.
 
     Rule "Lost store": Nodes remember that their job's own store has had keys. If a worker calls that store at a daemon
     that lacks them, the job ends with exit code 92.

@@ -71,6 +71,16 @@ def test_a_module_names_its_rules_as_the_catalogue_does(path: Path) -> None:
     assert set(named[1].split(", ")) <= CATALOGUE
 
 
+@pytest.mark.parametrize(
+    "init", sorted((ROOT / "rendezvousd").rglob("__init__.py")), ids=lambda path: str(path.parent.relative_to(ROOT))
+)
+def test_a_package_of_the_daemon_lists_its_modules(init: Path) -> None:
+    listed = re.findall(r"^(\w+(?:\.py|/))  ", ast.get_docstring(ast.parse(init.read_text())) or "", re.MULTILINE)
+    modules = [path.name for path in init.parent.glob("[a-z]*.py")]
+    folders = [f"{path.name}/" for path in init.parent.glob("[a-z]*") if path.is_dir() and any(path.glob("*.*"))]
+    assert sorted(listed) == sorted(modules + folders)
+
+
 def test_complaints_of_the_simulation_name_rules() -> None:
     code = "".join(path.read_text() for path in (ROOT / "tests/sim/world").glob("*.py"))
     named = set(re.findall(r'fail\(\s*"([A-Z][^"]*)",', code))
