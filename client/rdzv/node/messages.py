@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
+from rdzv.node.agent.messages import STALLED
 from rdzv.node.agent.model import Assignment
 from rdzv.node.processes.facts import PreloadRefused, SlowImport
 from rendezvousd.common.releases import OLDEST, VERSION
@@ -239,6 +240,9 @@ def killed_beside_slots(size: int, *, has_trained: bool) -> str:
 
 def shards_not_written(why: str) -> str:
     return f"cannot write this node's shards to the shared folder: {why}"
+
+
+SHARDS_STALLED = shards_not_written(STALLED)
 
 
 def drop_not_recorded(why: str) -> str:

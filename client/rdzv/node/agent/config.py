@@ -22,7 +22,7 @@ class Config(Struct, frozen=True, kw_only=True):
     min_nodes: int = 1
     max_nodes: int = 1
     started_nodes: int = 0  # launchers that the scheduler has started with this one; 0: unknown
-    watches_work: bool = False  # the launcher gives the facts of rdzv.node.agent.work.busy
+    watches_work: bool = False  # the launcher gives the facts of work/
 
     # membership/
     program: Program | None = None  # as at its start; None: no other node's is compared with it

@@ -23,6 +23,8 @@ from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpda
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):
+    """The daemon has replied with this node's whole desired state."""
+
     desired_state: DesiredState
 
 
@@ -38,7 +40,7 @@ class ScriptRead(Struct, frozen=True):
 
 
 class WorkersLooked(Struct, frozen=True, kw_only=True):
-    """The reply to LookAtWorkers."""
+    """The reply to `LookAtWorkers`: a counter of the workers' steps, and whether one of them saves a checkpoint."""
 
     round_uid: str
     steps: int  # changes with each finished step
@@ -46,7 +48,8 @@ class WorkersLooked(Struct, frozen=True, kw_only=True):
 
 
 class MemberAsked(Struct, frozen=True, kw_only=True):
-    """Another member has no daemon, and has reached this first node of its round."""
+    """Another member of the round has lost the daemon, and has asked this node, the first one, whether the round
+    runs."""
 
     round_uid: str
     group_rank: int
@@ -54,7 +57,7 @@ class MemberAsked(Struct, frozen=True, kw_only=True):
 
 
 class FirstNodeAnswered(Struct, frozen=True, kw_only=True):
-    """The reply to AskFirstNode, if there is one."""
+    """The round's first node has replied to `AskFirstNode`: whether all members have asked it, and have succeeded."""
 
     round_uid: str
     all_asked_at: float | None  # all members have asked since then; None: some have not
@@ -77,7 +80,7 @@ class CannotHost(Struct, frozen=True, kw_only=True):
 
 
 class StoreOpened(Struct, frozen=True, kw_only=True):
-    """`address`: the only one on which the store listens; empty: on all addresses of this host."""
+    """The bootstrap store for an offer listens at `port`, on `address` or, if that is empty, on all addresses."""
 
     offer_id: str
     port: int
@@ -100,6 +103,8 @@ class StoreLost(Struct, frozen=True, kw_only=True):
 
 
 class MasterReached(Struct, frozen=True, kw_only=True):
+    """This node could connect to the bootstrap store of its round, so its workers may start."""
+
     round_uid: str
 
 
@@ -135,6 +140,8 @@ class LoadFault(enum.Enum):
 
 
 class WorkerEnded(Struct, frozen=True, kw_only=True):
+    """A worker process has exited or was killed. The fields have what the launcher has found out about its end."""
+
     round_uid: str
     local_rank: int
     exit_code: int
@@ -160,7 +167,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     """No process of the round is left, descendants included."""
 
     round_uid: str
-    step: int | None = None  # as in WorkerEnded
+    step: int | None = None  # as in AtStakeerEnded
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
     is_done: bool = False  # a worker had reported the end of its training
     is_stranded: bool = False  # as in Recap
@@ -170,7 +177,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
-    """Which workers are busy. See rdzv.node.agent.diagnosis.limits."""
+    """The launcher has checked which workers would lose work in a stop. `busy` says what each of those does."""
 
     round_uid: str
     watch: WatchReason
@@ -179,7 +186,7 @@ class WorkersSeen(Struct, frozen=True, kw_only=True):
 
 
 class WorkersBegan(Struct, frozen=True, kw_only=True):
-    """The first step of this worker follows `after_step`."""
+    """A worker has reached its first step in this round. It continues the training after the step `after_step`."""
 
     round_uid: str
     local_rank: int
@@ -188,14 +195,15 @@ class WorkersBegan(Struct, frozen=True, kw_only=True):
 
 
 class SizesRequested(Struct, frozen=True, kw_only=True):
-    """The workers can continue their training only at some world sizes."""
+    """The workers can resume their training only at certain world sizes, which the daemon must know for later
+    rounds."""
 
     round_uid: str
-    world_sizes: tuple[int, int, bool]  # as in Work
+    world_sizes: tuple[int, int, bool]  # as in Rescuing
 
 
 class CollectiveFailed(Struct, frozen=True, kw_only=True):
-    """A worker has an error like a victim, and does not exit: it may survive its round, or rescue it."""
+    """A collective has failed in a worker, probably because of a peer. The worker stays alive to recover or rescue."""
 
     round_uid: str
     local_rank: int
@@ -204,13 +212,13 @@ class CollectiveFailed(Struct, frozen=True, kw_only=True):
 
 
 class AtRisk(Struct, frozen=True):
-    """Whether a failure would cost more than the job has promised."""
+    """A measurement under `--rescue`: whether a failure now would lose more work than the job's settings allow."""
 
     applies: bool
 
 
 class Stalled(Struct, frozen=True):
-    """The workers have given no sign of life for long. None: they have again."""
+    """A measurement: the workers have shown no sign of life for `--warn-after`. A `stall` of None ends that state."""
 
     stall: Stall | None
 
@@ -226,7 +234,8 @@ class OnlyDumps(Struct, frozen=True):
 
 
 class Measured(Struct, frozen=True):
-    """A new part of the workers' Vitals. None: their silence is over."""
+    """The launcher has a new measurement for the `Vitals` in its report. A `value` of None: the workers' quiet is
+    over."""
 
     round_uid: str
     value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | Stalled | ChaosFault | None
@@ -234,23 +243,24 @@ class Measured(Struct, frozen=True):
 
 
 class SavesSeen(Struct, frozen=True, kw_only=True):
-    """What the launcher sees of its workers' saves. See rdzv.node.agent.work.save_watch."""
+    """Whether the workers are saving a checkpoint of their script now, and how much they have trained since the
+    last."""
 
     round_uid: str = ""
     is_saving: bool = False  # a worker is in the middle of a save that moves
     has_stepped: bool = False
     is_plain: bool = False  # they train, and only the script's own checkpoints keep their state
-    unsaved: Unsaved | None = None  # as in Work
+    unsaved: Unsaved | None = None  # as in AtStake
 
 
 class CheckpointsSeen(Struct, frozen=True):
-    """This node knows more of the job's checkpoints."""
+    """This node has seen its script save or load a checkpoint. `checkpoints` is merged with what the job knows."""
 
     checkpoints: Checkpoints
 
 
 class OverwriteRefused(Struct, frozen=True, kw_only=True):
-    """A worker of a guarded round waits before a change of this checkpoint, and no rank has resumed."""
+    """A worker was about to replace or delete the checkpoint `path` in a round that has not resumed, and is blocked."""
 
     round_uid: str
     local_rank: int
@@ -258,7 +268,7 @@ class OverwriteRefused(Struct, frozen=True, kw_only=True):
 
 
 class PausesLearnt(Struct, frozen=True):
-    """The workers have gone on after a pause that the job must know."""
+    """The workers have gone on after a long pause. All nodes must learn its length, to raise their limits for hangs."""
 
     pauses: Pauses
 
@@ -271,14 +281,15 @@ class Alerted(Struct, frozen=True):
 
 
 class Surveyed(Struct, frozen=True):
-    """The launcher has a new description or new paths. The fields are those of a NodeReport."""
+    """The launcher has a new description of its software and hardware, or new network paths, for the next report."""
 
     description: Description
     paths: Paths | None
 
 
 class RescueWord(enum.Enum):
-    """What a worker reports under `--rescue`. The values are those of its messages."""
+    """The kinds of messages that a worker sends to its launcher under `--rescue`. The values are those on the
+    socket."""
 
     RESUMES = "resumes"  # the training that `text` names, from a rescue or a checkpoint that the script has not chosen
     UNFIT = "unfit"  # it is about to fail, because it cannot go on from that; `text` says why
@@ -301,6 +312,8 @@ class RescueWord(enum.Enum):
 
 
 class RescueNews(Struct, frozen=True, kw_only=True):
+    """A message of one worker under `--rescue`. `RescueWord` says what `number` and `text` mean for each kind."""
+
     round_uid: str
     local_rank: int
     word: RescueWord
@@ -309,7 +322,7 @@ class RescueNews(Struct, frozen=True, kw_only=True):
 
 
 class TrainingUsed(Struct, frozen=True):
-    """A worker keeps its rescues at this path."""
+    """A worker keeps its rescues at the path `training`. The job remembers these paths, to resume and to clean up."""
 
     training: str
     is_read_next: bool = False  # the worker reads its rescue only after this fact; False for a rescue point
@@ -328,7 +341,8 @@ class WorkersStopped(Struct, frozen=True, kw_only=True):
 
 
 class ServiceSeen(Struct, frozen=True, kw_only=True):
-    """The launcher has looked at the service of this node."""
+    """The launcher has a new state of the service that this node runs, such as that its `--ready-command` has
+    passed."""
 
     round_uid: str
     state: ServiceState
@@ -342,16 +356,16 @@ class HangSuspected(Struct, frozen=True, kw_only=True):
 
 
 class EvidenceCollected(Struct, frozen=True, kw_only=True):
-    """The reply to a hang check."""
+    """The reply to `CollectEvidence`: the stack and the collectives of each worker, for the daemon's hang check."""
 
     round_uid: str
     check: int
     workers: tuple[WorkerEvidence, ...]
-    step: int | None = None  # as in WorkerEnded
+    step: int | None = None  # as in AtStakeerEnded
 
 
 class LoopChanged(Struct, frozen=True, kw_only=True):
-    """A worker that can survive its round has another phase. `text`: why it has left its loop."""
+    """A worker has entered or left its round in its loop over `rdzv.rounds()`. `text`: why it has left the loop."""
 
     round_uid: str
     local_rank: int
@@ -361,7 +375,7 @@ class LoopChanged(Struct, frozen=True, kw_only=True):
 
 
 class LinkClosed(Struct, frozen=True, kw_only=True):
-    """The socket to such a worker is closed."""
+    """The socket to a worker that loops over `rdzv.rounds()` is closed, usually because its process has ended."""
 
     local_rank: int
 
@@ -393,7 +407,8 @@ class DrainRequested(Struct, frozen=True, kw_only=True):
 
 
 class StopPlanned(Struct, frozen=True):
-    """The plan of a stop has changed; see rdzv.node.agent.rescue.stop_plan."""
+    """During a drain under `--rescue`, the launcher has decided again whether to wait for the step that is under
+    way."""
 
     round_uid: str
     holds: bool  # the workers get no more time to reach the agreed stop
@@ -407,13 +422,14 @@ class StopMissed(Struct, frozen=True):
 
 
 class StopSaved(Struct, frozen=True):
-    """The workers have saved the step of the agreed stop, and one waits for a SIGTERM, which its script handles."""
+    """The workers have saved the step of the agreed stop. One now waits for SIGTERM, to run its script's own
+    handler."""
 
     round_uid: str
 
 
 class StopPromised(Struct, frozen=True, kw_only=True):
-    """What the workers answer to PrepareStop, as in StopPromise."""
+    """The reply to `PrepareStop`: the `call` of should_stop() at which the workers can stop, or why they cannot."""
 
     round_uid: str
     call: int = 0
@@ -421,7 +437,7 @@ class StopPromised(Struct, frozen=True, kw_only=True):
 
 
 class LeaseEnds(Struct, frozen=True, kw_only=True):
-    """No daemon has renewed the worker lease in time."""
+    """No daemon has renewed the workers' lease in time (`--on-daemon-loss=stop`), so the node must stop them."""
 
     round_uid: str
     late_s: float  # since the workers should have received TERM
@@ -435,13 +451,13 @@ class ZygoteLearns(Struct, frozen=True):
 
 
 class FilesTaken(Struct, frozen=True, kw_only=True):
-    """The node has taken files from the compile cache, or its workers have finished a step with them."""
+    """The node has taken files from `--compile-cache` (`are_unproven`), or has since finished a step with them."""
 
     are_unproven: bool
 
 
 class HardwareRead(Struct, frozen=True, kw_only=True):
-    """The reply to the ReadHardware with this number."""
+    """The reply to the `ReadHardware` with this number: the state of the node's GPUs and InfiniBand ports."""
 
     number: int
     reading: HardwareReading
@@ -455,13 +471,13 @@ class CommandChecked(Struct, frozen=True, kw_only=True):
 
 
 class Unreaped(Struct, frozen=True):
-    """This many killed processes have not ended. It comes before WorkersGone, and with 0 when they have."""
+    """`count` processes still exist after SIGKILL, so the node must not offer itself. It comes with 0 when they end."""
 
     count: int
 
 
 class TimePassed(Struct, frozen=True):
-    pass
+    """The instant that `wakes_at` has named has come. The fact changes nothing, but lets the rules run."""
 
 
 # about the workers of one round

@@ -8,7 +8,7 @@ from msgspec import Struct, field
 
 
 class GpuReading(Struct, frozen=True, kw_only=True):
-    """One GPU of the job. None: NVML cannot report this value here."""
+    """What NVML reports of one GPU of the job. A field is None if NVML cannot report it here."""
 
     name: str  # for people: "GPU 3 (GPU-6f1c2a9e)"
     trouble: str = ""  # why NVML cannot use it, if this shows a fault: "is lost"
@@ -25,7 +25,7 @@ class GpuReading(Struct, frozen=True, kw_only=True):
 
 
 class HardwareReading(Struct, frozen=True, kw_only=True):
-    """The hardware of a node at one moment."""
+    """The state of a node's GPUs and InfiniBand ports at one moment, with the Xid errors since the last reading."""
 
     gpus: Mapping[int, GpuReading] = field(default_factory=dict)  # by their position in the job, as local ranks are
     xids: tuple[tuple[str, int], ...] = ()  # since the last reading, each with the name of its GPU

@@ -18,14 +18,18 @@ DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
 
 def waiting(status: Waiting, text: str, about: About = About.OTHER) -> str:
-    """`text`: the explanation of the daemon. That of a routine wait is a whole line."""
+    """Return the line of a node without a seat: "waiting: " and the daemon's explanation `text`. The explanation of a
+    routine wait is a whole line already."""
     if not text:
         return f"waiting ({status.reason.value})"
     return text if about is About.ROUTINE else f"waiting: {text}"
 
 
 def how_to_end_job(run_id: str, endpoints: str, host: str) -> str:
-    """Return the end of the line of a node that waits behind a job. `host`: the node of its daemon; empty: none."""
+    """Return the `rdzvctl close` command that ends the job behind which this node waits, to append to its line.
+
+    `host`: the node that hosts the daemon, where the command must run; empty: none.
+    """
     command = shlex.join(["rdzvctl", "close", f"--endpoint={endpoints.replace(', ', ',')}", run_id])
     return f"; to end that job{f', run on {host}' if host else ''}: {command}"
 
@@ -43,7 +47,10 @@ def killed_after_grace(who: str, grace_s: float) -> str:
 
 
 def formed(seat: Assignment, note: str = "", *, is_for_job: bool = False) -> str:
-    """`is_for_job`: leave out which ranks this node has."""
+    """Return the line that announces a round: its number, its size and this node's ranks, with `note` below it.
+
+    `is_for_job`: leave out this node's ranks, for a console of the whole job.
+    """
     last = seat.first_rank + seat.slots - 1
     ranks = f"rank {seat.first_rank}" if seat.slots == 1 else f"ranks {seat.first_rank}-{last}"
     text = f"round {seat.round}: 1 node, {ranks}"
@@ -100,7 +107,7 @@ def warming_up(left_s: float) -> str:
 
 
 def leaving(asked: LeaveRequested, kill_s: float) -> str:
-    """`kill_s`: the time that the workers have to stop."""
+    """Return the line of a node that stops its workers because it leaves. `kill_s`: the time until they get SIGKILL."""
     return f"{asked.reason}: stopping, SIGKILL in {kill_s:g} s"
 
 
@@ -202,7 +209,8 @@ def away_after_success(error: str) -> str:
 
 
 def succeeded_without_daemon(wait_s: float, trouble: str) -> str:
-    """`trouble`: why the daemon stores nothing; empty: it is away."""
+    """Return the last line of a job that has succeeded, although no daemon has recorded that within `wait_s`.
+    `trouble`: why the daemon stores nothing; empty: it is away."""
     if not wait_s:
         return "job succeeded: all workers of the last node, after the daemon had left with its host"
     return f"job succeeded: the workers of all nodes; {_without_daemon(wait_s, trouble)}"
@@ -285,7 +293,10 @@ def own_store_lost(seat: Assignment) -> str:
 
 
 def long_pause(rank: int, idle_s: float, work: str, long_s: float) -> str:
-    """`work`: empty if the pause repeats the last hang. `long_s`: the long limit; 0: none."""
+    """Return the alert that `rank` has made no progress for `idle_s`, but does not count as hung yet.
+
+    `work`: what it does; empty if the pause repeats the last hang. `long_s`: its limit now; 0: none.
+    """
     why = work or "it is at the step and the line of the last hang"
     limit = f"it counts as hung after {long_s:.0f} s without a collective" if long_s else "this pause has no limit"
     return f"rank {rank} has made no progress for {idle_s:.0f} s; {why}; {limit}; use rdzv.phase() for long work"
@@ -332,7 +343,8 @@ def no_daemon_found(endpoints: str, tried_s: float, error: str, worker_group: Wo
 
 
 def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | None) -> Exit:
-    """Return the Exit of a node whose daemon cannot store changes, with the exit code of `no_daemon_found`."""
+    """Return the Exit of a node whose daemon could store no change for `tried_s`. If its own workers failed, their
+    failure sets the exit code."""
     return _gave_up(f"the daemon has stored nothing for {tried_s:.0f} s: {trouble}", worker_group)
 
 
@@ -370,7 +382,8 @@ def not_rescued(why: str) -> str:
 
 
 def about_rescue(verdict: RoundVerdict) -> str:
-    """Return what the next round does with a rescue that was suspected."""
+    """Return the line that says what the next round does with a rescue that is suspected of a failure: probe without
+    it, try it again, or take it back."""
     does = {
         Resume.PROBE: "probing one step without the rescue",
         Resume.RETRY: "trying the rescue once more",

@@ -55,7 +55,8 @@ KILL_S = 30.0  # Slurm and Kubernetes send SIGKILL this long after SIGTERM
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
-    """The seat of this node in a round, and what its workers need."""
+    """This node's seat in a round: its ranks, the round's size and restart count, and the address of its bootstrap
+    store."""
 
     round: int
     round_uid: str
@@ -84,12 +85,13 @@ class Assignment(Struct, frozen=True, kw_only=True):
         return self.group_size > 1 or bool(self.services)
 
     def who(self, local_rank: int) -> str:
-        """Return how lines name a process of this node."""
+        """Return the name of a worker for console lines: "rank 12", or "service NAME" if this node runs a service."""
         return f"service {self.service}" if self.service else f"rank {self.first_rank + local_rank}"
 
     @property
     def is_seat(self) -> bool:
-        """Return whether there is a round. If not, this only describes workers that set up (late_seats.py)."""
+        """Return whether this is a seat in a real round. False: it only describes workers that `--late-seats` starts
+        without a round."""
         return self.world_size > 0
 
     @property
@@ -127,7 +129,7 @@ class Cause(Struct, frozen=True, kw_only=True):
 
 
 class Startup(Struct, frozen=True, kw_only=True):
-    """Where the last start of this node's workers has spent its time. Only for people."""
+    """How many seconds each phase of the last start of this node's workers has taken. It is only shown to people."""
 
     round: int  # 0: it has had none
     phases: Mapping[str, float]  # seconds of those that are known, by their names in the protocol
@@ -139,11 +141,15 @@ class Startup(Struct, frozen=True, kw_only=True):
 
 
 class Waiting(Struct, frozen=True, kw_only=True):
+    """The status of a node without a seat, with the daemon's reason."""
+
     reason: WaitReason
     left_s: float = 0.0  # until the daemon decides in any case; 0: no limit
 
 
 class Ended(Struct, frozen=True, kw_only=True):
+    """The status of a node whose job is over, with the outcome and the exit code for all nodes."""
+
     outcome: Outcome
     exit_code: int
     cause: Cause | None = None
@@ -151,6 +157,8 @@ class Ended(Struct, frozen=True, kw_only=True):
 
 
 class Removed(Struct, frozen=True, kw_only=True):
+    """The status of a node that an operator or the daemon has taken out of a job which goes on."""
+
     by: str
     reason: str
     exit_code: int
@@ -160,14 +168,15 @@ Status: TypeAlias = Assignment | Waiting | Ended | Removed
 
 
 class AgreedStop(Struct, frozen=True, kw_only=True):
-    """The workers of the active round must stop between two steps."""
+    """The daemon's request that all workers of the active round stop at the same call of should_stop()."""
 
     call: int  # the call of should_stop() at which all stop; 0: not agreed yet
     reason: str = ""
 
 
 class JobWork(Struct, frozen=True, kw_only=True):
-    """What the daemon knows of the work of all nodes."""
+    """The part of a desired state beyond the protocol of rounds: the job's progress, rescue, alerts, hosts and verdict,
+    as the daemon has merged them from all nodes."""
 
     asks: bool = False  # whether the workers can leave the active round
     state_is_held: bool = False  # a worker waits for the next round with the whole state
@@ -178,8 +187,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     lacks_nodes: bool = False  # too few stay for a round that could resume
     pauses: Pauses = NO_PAUSES
     trainings: tuple[str, ...] = ()  # where the job's rescues are
-    ended_round: int = 0  # as in Work
-    late_round: int = 0  # the same
+    ended_round: int = 0  # as in Rescuing
+    late_round: int = 0  # as in Returned
     compares_scripts: bool = False  # members must read theirs again
     link: Paths | None = None  # see rdzv.node.agent.membership.signs
     alerts: tuple[Alert, ...] = ()  # to print
@@ -241,7 +250,7 @@ class LoopPhase(enum.Enum):
 
 
 class WatchReason(enum.Enum):
-    """Why the launcher looks whether its workers are busy."""
+    """Why the launcher must check which workers are busy, and would lose work in a stop."""
 
     ANSWER = "the daemon asks"
     END_PHASES = "they are about to be stopped, so no further phase may begin"
@@ -342,11 +351,11 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     has_sigterm: bool | None = None  # they have got it for their own handlers, in a long step; None: they need not
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
     after_step: int | None = None  # that the job had reached before this round; None: unknown
-    went_back: tuple[int, int] | None = None  # as in Work
-    world_sizes: tuple[int, int, bool] | None = None  # the same
+    went_back: tuple[int, int] | None = None  # as in AtStake
+    world_sizes: tuple[int, int, bool] | None = None  # as in Rescuing
     watched: WatchReason | None = None  # what `busy` and `saves` were seen for; None: they are not known
     busy: tuple[str, ...] = ()  # what each busy worker does
-    saves: bool = False  # as in Work
+    saves: bool = False  # as in AtStake
     vitals: Vitals = Vitals()
     sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
     verdict: RoundVerdict = RoundVerdict()  # about the round before
@@ -364,7 +373,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
 
     @property
     def is_probe(self) -> bool:
-        """Return whether the workers start without the job's rescue, and end at their first update."""
+        """Return whether this round only tests whether the job's rescue causes its failures: the workers start without
+        the rescue, and end at their first update."""
         return self.verdict.resume is Resume.PROBE
 
     @property
@@ -381,7 +391,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
 
     @property
     def cannot_continue(self) -> bool:
-        """Return whether this node itself knows that the round is over."""
+        """Return whether this node knows without the daemon that its round is over: a worker has failed, the group was
+        stopped, its lease has expired, its store is lost, or its script has changed."""
         return (
             self.phase in (WorkerGroupPhase.FAILED, WorkerGroupPhase.STOPPED, WorkerGroupPhase.LEASE_EXPIRED)
             or self.lease_expired
@@ -390,19 +401,21 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
         )
 
     def failure(self, local_rank: int, text: str, at: float, kind: str, *, victim: bool = False) -> Failure:
-        """Return the failure of a worker that has no exit code of its own."""
+        """Return a `Failure` with exit code 1 for a worker whose process has not exited, such as one that could not be
+        started or has reported an error."""
         rank = self.assignment.first_rank + local_rank
         return Failure(
             rank=rank, local_rank=local_rank, exit_code=1, signal=0, text=text, ended_at=at, kind=kind, victim=victim
         )
 
     def moved(self, phases: Mapping[WorkerGroupPhase, WorkerGroupPhase]) -> WorkerGroup:
-        """Return the group with its phase mapped. A phase that is not in `phases` stays."""
+        """Return the group in the phase `phases[self.phase]`. If its present phase is no key of `phases`, it stays."""
         return replace(self, phase=phases.get(self.phase, self.phase))
 
 
 class Offer(Struct, frozen=True, kw_only=True):
-    """A fresh bootstrap store, and the round that this node knows to be over. Without a port it is being opened."""
+    """A free node's bid for a seat: a fresh bootstrap store, and in `after` the last round that the node knows to be
+    over. Without a `port`, the store is still being opened."""
 
     offer_id: str
     after: str

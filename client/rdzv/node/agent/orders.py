@@ -13,15 +13,23 @@ from rendezvousd.common.paths import Path, Paths
 
 
 class OpenStore(Struct, frozen=True):
+    """Open a fresh bootstrap store for this offer. The answer is StoreOpened or StoreFailed."""
+
     offer_id: str
 
 
 class DropStore(Struct, frozen=True):
+    """Close the bootstrap store of this offer."""
+
     offer_id: str
 
 
 class ReachMaster(Struct, frozen=True, kw_only=True):
-    """Check whether the round's bootstrap store can be reached. `own_port`: this node's own store had it; 0: none."""
+    """Connect to the round's bootstrap store before any worker starts.
+
+    The answer is MasterReached or MasterUnreachable. `own_port`: the port of the store that this node had offered; 0:
+    none.
+    """
 
     round_uid: str
     addr: str
@@ -46,7 +54,7 @@ class Spawn(Struct, frozen=True):
 
 
 class CollectEvidence(Struct, frozen=True, kw_only=True):
-    """Find out what each worker does, for the hang check with this number."""
+    """Read the stack and the collectives of each worker, for the daemon's hang check with the number `check`."""
 
     round_uid: str
     check: int
@@ -54,32 +62,29 @@ class CollectEvidence(Struct, frozen=True, kw_only=True):
 
 class Stop(Struct, frozen=True, kw_only=True):
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
-    after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
-    `survivors`: the local ranks that are left alone. `given_up`: those that are killed without a grace, because they
-    have not left their round in time, or have waited for a rescue. `after_s`: see
-    rdzv.node.agent.membership.agreed_stop.ECHO_S. `save_s`: the signal waits this long at most for a worker that saves,
-    and no grace lasts beyond that.
-    """
+    after `grace_s` receives KILL. The answer is WorkersGone."""
 
     round_uid: str
     signal: int
     grace_s: float
-    next_round: bool = False
-    survivors: frozenset[int] = frozenset()
+    next_round: bool = False  # other nodes wait until this node is ready for the next round
+    survivors: frozenset[int] = frozenset()  # local ranks that are left alone
+    # Local ranks that are killed without a grace: they have not left their round in time, or have waited for a rescue.
     given_up: frozenset[int] = frozenset()
-    save_s: float = 0.0
-    after_s: float = 0.0
+    save_s: float = 0.0  # the signal waits this long at most for a worker that saves, and no grace lasts beyond that
+    after_s: float = 0.0  # the stop begins this much later; see ECHO_S in membership/agreed_stop.py
 
 
 class SignalWorkers(Struct, frozen=True, kw_only=True):
-    """Send a signal to each worker. `after_s`: as in Stop."""
+    """Send `signal` to each worker, after `after_s`. No stop begins with it."""
 
     signal: int
     after_s: float
 
 
 class SpareWorkers(Struct, frozen=True):
-    """Let workers go on that have received a SIGTERM from outside. See rdzv.page.sigterm."""
+    """Let workers ignore a SIGTERM that a scheduler has sent to all processes of the node, so that they can reach the
+    agreed stop. See rdzv.page.sigterm."""
 
 
 class LeaveRound(Struct, frozen=True):
@@ -101,21 +106,24 @@ class GiveUp(Struct, frozen=True):
 
 
 class Dismiss(Struct, frozen=True):
-    """Notify all workers that no round follows for them."""
+    """Notify the workers in `rdzv.rounds()` that no further round follows for them, so that they leave their loop."""
 
 
 class AskHolders(Struct, frozen=True):
-    """Ask these workers which step they can rescue. They train no further. The answers are RescueNews."""
+    """Ask these workers which finished step they hold and could save as a rescue. They train no further. The answers
+    are RescueNews."""
 
     local_ranks: frozenset[int]
 
 
 class WriteRescue(Struct, frozen=True):
+    """Let this worker write the step that it holds as the job's rescue. It reports its progress with RescueNews."""
+
     local_rank: int
 
 
 class DropRescue(Struct, frozen=True):
-    """Set the last rescue of this training aside, before the next workers start."""
+    """Set the last rescue of `training` aside before the next workers start, so that they do not resume from it."""
 
     training: str
     with_record: bool = False  # so the training begins as a new one, at the checkpoint that its script chooses
@@ -127,7 +135,7 @@ class TakeBackRescue(Struct, frozen=True):
 
 
 class KillNow(Struct, frozen=True):
-    """Kill at once in the current stop."""
+    """End the grace of the stop that is under way, and send SIGKILL to its processes at once."""
 
 
 class PrepareStop(Struct, frozen=True):
@@ -144,13 +152,13 @@ class StopAt(Struct, frozen=True):
 
 
 class CheckStop(Struct, frozen=True):
-    """Look whether a worker has reached the agreed stop. If none has, the answer is StopMissed."""
+    """Check whether any worker has reached the agreed stop. If none has, the answer is StopMissed."""
 
     round_uid: str
 
 
 class OpenGate(Struct, frozen=True):
-    """Let the workers go on after a PrepareStop."""
+    """Let the workers train on that have waited in should_stop() since a PrepareStop, because no stop was agreed."""
 
     round_uid: str
 
@@ -163,13 +171,14 @@ class ReadHardware(Struct, frozen=True):
 
 
 class RunHealthCommand(Struct, frozen=True):
-    """Run the site's own check. The answer is CommandChecked."""
+    """Run the user's own command that checks this host's health. The answer is CommandChecked."""
 
     number: int
 
 
 class EndChecks(Struct, frozen=True, kw_only=True):
-    """Kill the site's check if it runs. `listens`: record Xids for the next reading; otherwise release the GPUs."""
+    """End the health checks, and kill the user's command if it runs. `listens`: keep NVML open to record Xids for the
+    next reading; otherwise release the GPUs."""
 
     listens: bool
 
@@ -204,13 +213,15 @@ class LogLine(Struct, frozen=True):
 
 
 class LookAtWorkers(Struct, frozen=True):
-    """Reply with WorkersLooked."""
+    """Read whether the workers have finished a step or are saving, while no daemon answers. The answer is
+    WorkersLooked."""
 
     round_uid: str
 
 
 class AskFirstNode(Struct, frozen=True, kw_only=True):
-    """Reply with FirstNodeAnswered."""
+    """Ask the round's first node whether the round still runs, while no daemon answers. The answer is
+    FirstNodeAnswered."""
 
     link: Paths
     round_uid: str
@@ -219,6 +230,8 @@ class AskFirstNode(Struct, frozen=True, kw_only=True):
 
 
 class PauseWorkers(Struct, frozen=True, kw_only=True):
+    """Suspend all workers (`is_on`), or let them go on."""
+
     is_on: bool
 
 

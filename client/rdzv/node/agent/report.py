@@ -23,7 +23,7 @@ def report(agent: Agent) -> NodeReport:
     return replace(
         contact.report(agent, withholds_offer=agent.is_checking),
         health=_health(agent) if agent.has_checks or agent.failures.gate.unreaped or agent.config.listing else None,
-        reached=agent.diagnosis.reached,
+        reached=agent.failures.reached,
         description=agent.diagnosis.survey.description,
         paths=agent.diagnosis.survey.paths,
         work=_work(agent) if agent.config.watches_work else None,

@@ -124,7 +124,8 @@ def _of_live_workers(  # noqa: C901  one case for each fact
     | CollectiveFailed,
     now: float,
 ) -> WorkerGroup:
-    """Return the worker group with what its workers have replied, or what the launcher has seen of them."""
+    """Return `worker_group` updated with a fact that causes no order by itself: a reply of its workers, or something
+    that the launcher has seen or measured of them."""
     match fact:
         case HangSuspected() | EvidenceCollected():
             return with_hang(agent, worker_group, fact)

@@ -10,8 +10,8 @@ from typing import TypeAlias
 
 from rdzv.node.agent import rounds
 from rdzv.node.agent.console import causes
-from rdzv.node.agent.diagnosis import hangs, peers, vitals
-from rdzv.node.agent.failures import backoff, bad_host, first_failure, gate
+from rdzv.node.agent.diagnosis import hangs, vitals
+from rdzv.node.agent.failures import backoff, bad_host, first_failure, gate, peers
 from rdzv.node.agent.inprocess import late_seats, survivors
 from rdzv.node.agent.membership import agreed_stop, exits, leaving, offers, signs
 from rdzv.node.agent.model import Ended
@@ -91,7 +91,8 @@ def settle(agent: Agent, now: float) -> Step:
 
 
 def wakes_at(agent: Agent) -> float | None:
-    """Return when the agent needs the next TimePassed. None: only other facts change its state."""
+    """Return the earliest deadline of any rule, at which the launcher must apply `TimePassed`. None: no rule waits for
+    a time."""
     limits = (
         leaving.daemon_given_up_at(agent),
         agreed_stop.gate_opens_at(agent),

@@ -59,7 +59,8 @@ class Agent(Member, frozen=True, kw_only=True):
 
     @property
     def is_saving(self) -> bool:
-        """Return whether a worker of this node is in the middle of a save that moves."""
+        """Return whether a worker of this node is writing a checkpoint of its script, and that write still makes
+        progress."""
         group = self.worker_group
         return (
             group is not None
@@ -70,7 +71,8 @@ class Agent(Member, frozen=True, kw_only=True):
 
     @property
     def trains_plainly(self) -> bool:
-        """Return whether the workers train, and only the script's own checkpoints keep their state."""
+        """Return whether the workers train without `--rescue` or in-process recovery, so that only the script's own
+        checkpoints keep their state."""
         return (
             self.worker_group is not None
             and self.work.saves.round_uid == self.worker_group.round_uid
@@ -79,12 +81,14 @@ class Agent(Member, frozen=True, kw_only=True):
 
     @property
     def holds_state(self) -> bool:
-        """Return whether a worker waits for the next round with the whole state."""
+        """Return whether a worker has survived its round with the whole training state, and waits in `rdzv.rounds()`
+        for the next one."""
         return any(self.inprocess.loops.get(rank) is LoopPhase.OUT for rank in self.inprocess.holders)
 
     @property
     def lacks_workers(self) -> bool:
-        """Return whether a round would have to wait for a worker of this node."""
+        """Return whether fewer than `nproc_per_node` workers wait in `rdzv.rounds()`, so that a new round would have to
+        wait for the start of the others."""
         return sum(it is LoopPhase.OUT for it in self.inprocess.loops.values()) < self.config.nproc_per_node
 
     @property
@@ -93,7 +97,8 @@ class Agent(Member, frozen=True, kw_only=True):
 
     @property
     def is_checking(self) -> bool:
-        """Return whether the node wants a seat, and its health since its last round is not known yet."""
+        """Return whether the node wants a seat, but has no result of a health check since its last round. Its offer is
+        held back meanwhile."""
         return self.has_checks and not self.failures.gate.is_seated and not self.failures.gate.is_known
 
 

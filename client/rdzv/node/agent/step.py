@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import replies, round_facts, rounds, urgency
 from rdzv.node.agent.config import Config
-from rdzv.node.agent.diagnosis import peers, vitals
+from rdzv.node.agent.diagnosis import vitals
 from rdzv.node.agent.facts import (
     Alerted,
     CannotHost,
@@ -50,7 +50,7 @@ from rdzv.node.agent.facts import (
     WorkerEnded,
     ZygoteLearns,
 )
-from rdzv.node.agent.failures import gate
+from rdzv.node.agent.failures import gate, peers
 from rdzv.node.agent.inprocess import late_seats, survivors
 from rdzv.node.agent.membership import agreed_stop, lease_end, leaving, offers, program, signs
 from rdzv.node.agent.membership.lease_end import lease_ends, lease_ends_at, may_start
@@ -83,7 +83,8 @@ __all__ = [
 
 
 def begin(config: Config, now: float) -> Step:
-    """Return a new node and its first orders. It opens a store for its first offer before it reaches a daemon."""
+    """Return the state of a new node, and its first orders. It already opens a store for its first offer, before it
+    reaches a daemon."""
     loops = {0: LoopPhase.STARTS} if config.never_replaced else {}
     away = Away(since=now, text="not reached yet")
     agent = Agent(config=config, program=config.program, away=away, idle_at=now).with_inprocess(loops=loops)
@@ -91,8 +92,10 @@ def begin(config: Config, now: float) -> Step:
 
 
 def step(agent: Agent, fact: Fact, now: float) -> Step:
-    """Return the node after `fact`, and its orders, to be executed in this sequence. After an Exit there are no
-    orders."""
+    """Apply `fact` and then all rules, and return the new state with the orders to run in sequence.
+
+    If the node's report has changed, the first order sends it. After an `Exit`, no fact changes anything.
+    """
     if agent.exited:
         return agent, []
     before = report(agent)

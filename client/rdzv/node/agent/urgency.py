@@ -19,13 +19,17 @@ VICTIM_WAIT_MAX_S = 2.0
 
 
 def is_urgent(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
-    """Return whether the daemon needs the change from `before` to `after` now. `after` is the report of `agent`.
+    """Return whether the change of the node's report from `before` to `after` must be sent now, instead of with the
+    next heartbeat. `after` is the report of `agent`.
 
     Rule "Few reports": A node reports at once only what another node may wait for. In a restart, these are its first
     failure, the step that it holds, its offer, and the start of its workers. The writer of a rescue adds its result.
     Other changes go with the next report or heartbeat.
     Why: The daemon's time for a restart grows with the number of reports.
     Checked in tests/node/unit/agent/test_urgency.py.
+
+    Example: the change from RUNNING to STOPPING waits for the next report. The offer that follows it is sent at once,
+    because the next round waits for it.
 
     A field of the report that this module does not name is urgent. The worker group is the exception, because most of
     its fields are not sent.
@@ -53,21 +57,25 @@ def victim_wait_s(nodes: int) -> float:
 
 
 def _takes_another_seat(before: WorkerGroup | None, after: WorkerGroup | None) -> bool:
-    """The first seat is confirmed at once, because the daemon measures the round trip by it."""
+    """Return whether the node has only moved from one round to a new one that is STARTING, which need not be reported
+    before its workers run. Its very first seat does not count, because the daemon measures the round trip by that
+    report."""
     if before is None or after is None:
         return False
     return before.round_uid != after.round_uid and after.phase is WorkerGroupPhase.STARTING
 
 
 def _prepares_offer(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
-    """Return whether the node opens its store or checks its health, after a round that the daemon knows as broken."""
+    """Return whether the node is about to offer itself after a round that the daemon knows as broken, and still opens
+    its store or checks its health. Its changes can then wait for that offer."""
     if before.worker_group is None or agent.offer is None or before.offer is not None or after.offer is not None:
         return False
     return not agent.is_current or before.worker_group.phase is WorkerGroupPhase.FAILED
 
 
 def _rest(report: NodeReport) -> NodeReport:
-    """Return a report without the parts that can wait, and those that have their own function."""
+    """Return `report` with only the fields whose change is always urgent. The others can wait for a heartbeat, or have
+    a separate check in `is_urgent`."""
     if report.offer is None:  # only an offer carries these
         report = replace(report, description=frozenset(), paths=None)
     report = replace(report, observed_term="", observed_revision=0, lease_s=0.0, watermark=JobWatermark())
@@ -90,7 +98,8 @@ def _troubles(group: WorkerGroup) -> tuple[object, ...]:
 
 
 def _may_change_cause(agent: Agent, before: WorkerGroup, after: WorkerGroup) -> bool:
-    """Return whether a new failure may break the round, or explain it better than the known ones."""
+    """Return whether `after` has a failure that `before` lacks, and that may break the round or be a better root cause
+    than the known ones."""
     new = [failure for failure in after.failures if failure not in before.failures]
     cause = agent.desired_state.cause if agent.desired_state is not None and agent.break_kind else None
     is_explained = cause is not None and (cause.failure is None or not cause.failure.victim)
@@ -114,7 +123,8 @@ def _is_work_urgent(agent: Agent, before: Work, after: Work) -> bool:
 
 
 def _is_rescue_urgent(agent: Agent, before: Rescue, after: Rescue) -> bool:
-    """Return whether the daemon's choice of a writer, or the other holders, wait for this change."""
+    """Return whether this change of the node's `Rescue` must be sent at once, because the daemon needs it to choose a
+    writer, or other nodes wait for the result of the write."""
     if after == before or after.state is RescueState.ARMED:
         return False
     if after.state is RescueState.WRITES:
@@ -128,14 +138,17 @@ def _is_rescue_urgent(agent: Agent, before: Rescue, after: Rescue) -> bool:
 
 
 def _are_sums_urgent(agent: Agent, before: tuple[ReplicaSum, ...], after: tuple[ReplicaSum, ...]) -> bool:
-    """Return whether the daemon must see this very step on all nodes. Workers whose replicas are equal send 0."""
+    """Return whether new checksums of the weights must be sent at once, so that the daemon can compare the same step on
+    all nodes. That is so after a retried step, or if a checksum reports a difference or a repair. Equal replicas send
+    0."""
     if after == before:
         return False
     return bool(vitals.retried_step(agent)) or any(checksum.value or checksum.heals for checksum in (*before, *after))
 
 
 def _are_checkpoints_urgent(agent: Agent, before: Checkpoints, after: Checkpoints) -> bool:
-    """Return whether other nodes wait for this change."""
+    """Return whether other nodes wait for this change of the known checkpoints: it names the one to resume from in a
+    new round, or shows that a rank has opened one, which lets the others save again."""
     lifts_guard = after.opened_round > before.opened_round and not agent.config.max_restarts
     return after.resume_round > before.resume_round or lifts_guard
 

@@ -12,7 +12,9 @@ line_prefixer.py   merges the output of several workers into lines
 canvas.py          lets their progress bars share a terminal
 folding.py         holds back tracebacks of secondary failures
 kept_lines.py      the last lines of each worker, for `rdzvctl logs`
+tail.py            the end of a worker's stream, with the beginning of its traceback
 log_files.py       log files in the layout of torchrun
+logs_specs.py      log files where a plug-in of torchrun puts them
 log_writer.py      the queue for log files, which drops lines if their disk fails
 failure_report.py  reads error files, and recognises secondary failures
 """

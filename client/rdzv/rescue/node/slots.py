@@ -22,7 +22,6 @@ from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node import messages
-from rdzv.node.agent.messages import STALLED
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.node.delivery import Delivery, WrittenLines
 from rdzv.rescue.node.moving import Moving
@@ -268,7 +267,7 @@ class Slots:
         """Return when the writes that have begun have ended or stalled, or after `hurry`."""
         while self._writing is not None and not self._writing.done() and not self._is_hurried:
             if time.monotonic() > self._progressed_at + STALL_S:
-                self._warn(messages.shards_not_written(STALLED))
+                self._warn(messages.SHARDS_STALLED)
                 self.hurry()
             await asyncio.wait([self._writing], timeout=POLL_S)
 

@@ -17,7 +17,8 @@ UNSETTLED_S = 5.0
 
 
 def while_waiting(agent: Agent, desired_state: DesiredState, old: DesiredState | None) -> Step:
-    """Print why a round broke, if this node was in it. The cause may change while the daemon learns more."""
+    """Print why this node's last round broke, after a reply that lets the node wait. Without a cause, print that a new
+    daemon does not know the round. `old`: the reply before."""
     cause, worker_group = desired_state.cause, agent.worker_group
     if worker_group is None:
         return agent, []
@@ -33,7 +34,8 @@ def while_waiting(agent: Agent, desired_state: DesiredState, old: DesiredState |
 
 
 def with_seat(agent: Agent, desired_state: DesiredState) -> Step:
-    """Print the cause if the next round follows at once, so that this node never had to wait."""
+    """Print why this node's last round broke, if a reply already brings the next seat. The node then never had to wait,
+    so `while_waiting` has not printed it."""
     worker_group, cause = agent.worker_group, desired_state.cause
     if worker_group is None or cause is None or not cause.text or not _is_about(desired_state, worker_group):
         return agent, []
@@ -41,14 +43,20 @@ def with_seat(agent: Agent, desired_state: DesiredState) -> Step:
 
 
 def _is_about(desired_state: DesiredState, worker_group: WorkerGroup) -> bool:
-    """Return whether the cause is about this round. While a round runs, it is about the round before. A node that was
-    lost returns when the others already run it."""
+    """Return whether `desired_state.cause` explains the end of the round of `worker_group`. While a round is active,
+    the cause belongs to the round before it.
+
+    Example: a node of round 3 returns while round 4 runs, and the cause is about its round. During round 5 it is not.
+    """
     runs = bool(desired_state.active_round_uid)
     return worker_group.assignment.round == desired_state.watermark.round - runs
 
 
 def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
-    """Print a cause once for each round, and again if it has changed. The next round may break for the same reason."""
+    """Print "round N is over" with `cause`, once for each round and again if its text has changed.
+
+    The console holds the line back for a moment, because a better root cause may replace it.
+    """
     if agent.printed.cause == (worker_group.round_uid, cause.text):
         return agent, []
     if worker_group.verdict.is_try and not cause.final:
@@ -74,7 +82,8 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
 
 
 def name_failure(agent: Agent, _: float) -> Step:
-    """Print once which worker has failed, if no daemon can name the root cause. A victim would mislead."""
+    """Print once which worker of this node has failed, while no daemon answers and can name the root cause. A secondary
+    failure is not printed, because it would mislead."""
     group = agent.worker_group
     if agent.away is None or group is None or agent.printed.cause[0] == group.round_uid:
         return agent, []

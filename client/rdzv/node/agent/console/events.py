@@ -15,14 +15,15 @@ from rendezvousd.common.notices import END, HookEvent
 
 
 class SeenEvents(Struct, frozen=True):
-    """The events that a launcher knows."""
+    """The events of the job that this launcher has already found, so that `find` returns each only once."""
 
     known: notices.SeenEvents = notices.SeenEvents()
     outage_round: int | None = None  # the last try of an outage
 
 
 def find(seen: SeenEvents, agent: Agent, now: float) -> tuple[SeenEvents, list[HookEvent]]:
-    """Return the events that are new in this state of the agent."""
+    """Return the updated `seen`, and the events for `--on-event` that are new in `agent`: those of hosts and alerts,
+    and the beginning of an outage."""
     known, events = notices.find(seen.known, agent.hosts, agent.diagnosis.alerts_printed, now)
     outage_round = seen.outage_round
     if agent.hosts.outage and outage_round is None:
@@ -39,7 +40,8 @@ def find(seen: SeenEvents, agent: Agent, now: float) -> tuple[SeenEvents, list[H
 
 
 def of_exit(agent: Agent, end: Exit) -> HookEvent | None:
-    """Return the last event of this launcher. None: another one reports the end, or the job goes on.
+    """Return the event that reports the job's end to `--on-event`, for a launcher that exits with `end`. None: another
+    node is the notifier, or the job goes on without this node.
 
     A launcher that has never reached a daemon knows of no other one.
     """
@@ -52,7 +54,8 @@ def of_exit(agent: Agent, end: Exit) -> HookEvent | None:
 
 
 def output_of(agent: Agent, cause: Cause | None) -> str:
-    """Return the last output of a root cause. The daemon sends it only once."""
+    """Return the error output of the worker that `cause` names. Empty: it names none. The daemon sends that text only
+    once, so this falls back to the node's stored copy."""
     if cause is None or cause.failure is None:
         return ""
     last = agent.preload.learned_imports.last

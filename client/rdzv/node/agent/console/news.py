@@ -28,7 +28,8 @@ def of_reply(agent: Agent, desired: DesiredState) -> list[Order]:
 
 
 def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[Order]:
-    """Return what is new about the daemon, to print."""
+    """Return the lines for a reply that shows something new: the daemon is back, another node hosts it, or the job has
+    another run id than the options give."""
     config, old, host = agent.config, agent.desired_state, desired_state.hosted_by
     texts = ["the daemon is back"] if agent.away is not None and agent.away.reported else []
     if host and host != config.node_name and (old is None or old.hosted_by != host):
@@ -41,7 +42,7 @@ def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[Order]:
 
 
 def _write_trouble(old: DesiredState | None, new: DesiredState) -> list[Order]:
-    """Warn once that the daemon cannot store a change. A node whose workers run prints no other explanation."""
+    """Return a warning if `new` reports that the daemon cannot store a change, and the reply before it did not."""
     is_news = new.write_trouble and (old is None or not old.write_trouble)
     return [LogLine(Topic.WARN, messages.cannot_store(new.write_trouble))] if is_news else []
 
@@ -87,7 +88,8 @@ def of_seat(agent: Agent, seat: Assignment, getting_ready: str) -> LogLine:
 
 
 def warn_of_seat(agent: Agent, seat: Assignment) -> Step:
-    """Print the warnings about a round that the last one did not have."""
+    """Print the daemon's warnings about the round of `seat`, except those that the round before also had. Remember a
+    warning about nodes of different jobs for the last line."""
     notices = dict.fromkeys(seat.notice.splitlines())
     if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
         notices[messages.NO_RESTART] = None

@@ -17,7 +17,8 @@ _LEFT_OUT = ("round_uid", "key", "preceding")
 
 
 def describe(fact: Fact, orders: Sequence[Order]) -> str:
-    """Return "fact -> orders". Empty: the step has decided nothing, or only what the console prints in any case."""
+    """Return the debug line "fact -> orders" for one step of the agent. Empty: the step has given no orders except
+    console lines."""
     decided = [_brief(order) for order in orders if not isinstance(order, LogLine)]
     return f"{_brief(fact)} -> {', '.join(decided)}" if decided else ""
 

@@ -21,27 +21,32 @@ _SPARE = "this node waits as a spare"
 
 
 def without_cause(desired: DesiredState, *, is_known: bool) -> str:
-    """Return the explanation without why the last round broke, if this node has printed that. A cause that is not final
-    is left out too, because it may name a victim."""
+    """Return the daemon's explanation of a wait, without its ending that repeats why the last round broke.
+
+    That ending stays only if the cause is final and this node has not printed it (`is_known`).
+    """
     at = desired.cause_at
     is_final = desired.cause is None or desired.cause.final
     return desired.explain[:at] if at and (is_known or not is_final) else desired.explain
 
 
 def stands_by(agent: Agent, desired: DesiredState) -> bool:
-    """Return the value of `Agent.stands_by` after this desired state."""
+    """Return whether the node counts as a spare after `desired`. It becomes one when the daemon reports that the job is
+    full, and stays one until it gets a seat."""
     if isinstance(desired.status, Waiting) and desired.about is About.NO_ROOM:
         return True
     return agent.printed.stands_by and not isinstance(desired.status, Assignment)
 
 
 def is_planned_spare(agent: Agent) -> bool:
-    """Return whether this node has only ever stood by, on a sound host. It leaves the job's news to the members."""
+    """Return whether this node is a spare that has never had a seat, and whose host is not suspected. It does not print
+    the job's alerts, because the members do."""
     return agent.printed.stands_by and agent.worker_group is None and bad_host.own_verdict(agent) is None
 
 
 def for_workers(agent: Agent, now: float) -> LogLine | None:
-    """Return the line of a node whose workers are being stopped. None: they are not."""
+    """Return the console line that counts down to SIGKILL while this node's workers are being stopped. None: no stop is
+    under way."""
     group = agent.worker_group
     if group is None or group.stop_at is None or group.terminated:
         return None
@@ -49,8 +54,8 @@ def for_workers(agent: Agent, now: float) -> LogLine | None:
 
 
 def for_daemon(agent: Agent, error: str, left_s: float) -> LogLine:
-    """Return the line of an idle node without a daemon. A node that has had one, or is only early, needs no advice
-    on the set-up."""
+    """Return the console line "waiting for a daemon" for a node without workers, with the last `error` and the time
+    left. It says who should host the daemon only if the node has never had one and has waited for a while."""
     is_late = agent.config.join_timeout_s - left_s >= min(EARLY_S, agent.config.join_timeout_s / 2)
     hint = agent.config.host_hint if agent.desired_state is None and is_late else ""
     return LogLine(
@@ -59,7 +64,10 @@ def for_daemon(agent: Agent, error: str, left_s: float) -> LogLine:
 
 
 def for_seat(agent: Agent, status: Waiting, desired: DesiredState, now: float) -> LogLine:
-    """Return the line of a node that has received this status from the daemon."""
+    """Return the console line that explains why the node has no seat, from the daemon's `status` and explanation.
+
+    It also sets how long the wait must last before a log gets the line.
+    """
     stopping = for_workers(agent, now)
     if stopping is not None:
         return stopping
@@ -88,7 +96,10 @@ def _how_to_end_job(agent: Agent) -> str:
 
 
 def _of_spare(agent: Agent, text: str) -> LogLine:
-    """The daemon's text changes with the job's age and members, which is no news."""
+    """Return the waiting line of a spare, or that of a node which is passed over because its host may be bad.
+
+    Its `key` lets a log print it once for each round of this node, although the daemon's `text` keeps changing.
+    """
     last_round = _last_round(agent)
     verdict = bad_host.own_verdict(agent)
     if verdict is None:

@@ -25,7 +25,7 @@ LIMIT_APPLIES = "the round ends at its time limit"
 
 
 class Sample(Struct, frozen=True, kw_only=True):
-    """What the sampler has found of the workers of a node that are alive."""
+    """One observation of all living workers of a node: their readings, and their signs of life since the last one."""
 
     readings: Sequence[WorkerReading] = ()
     signs: Sign = Sign.NONE  # since the last sample
@@ -37,7 +37,11 @@ class Sample(Struct, frozen=True, kw_only=True):
 
 
 class AlertWatch(Struct, kw_only=True):
-    """Follows the workers of a node, round after round. `quiet` and `stall` are its answer; at most one is set."""
+    """Decides from a series of `Sample` when a node's workers have been quiet for `--warn-after`.
+
+    It then sets `stall` if they should be making steps or setting up, or `quiet` if their first step or their exit is
+    overdue.
+    """
 
     after_s: float  # 0: never
     limits: HangLimits = HangLimits()
@@ -61,7 +65,8 @@ class AlertWatch(Struct, kw_only=True):
     _ends_at: float | None = None  # of `stall`, after a sign that was no step
 
     def begin_round(self, *, expects_steps: bool, has_peers: bool) -> None:
-        """`expects_steps`: otherwise the workers may train without a sign of it."""
+        """Reset the clocks and the alerts for the workers of a new round. `expects_steps`: their steps will be visible,
+        so a missing first step deserves an alert."""
         self._expects_steps = expects_steps
         self._has_peers = has_peers
         self.quiet = self.stall = self._at = self._ends_at = None
@@ -74,7 +79,8 @@ class AlertWatch(Struct, kw_only=True):
         return self._age_s - self._quiet_from_s
 
     def take_look(self) -> bool:
-        """Return whether the sampler must now look for the signs that cost time: collectives, data and places."""
+        """Return whether the sampler must now check the signs that are costly to read: collectives, file traffic and
+        the position in the code. True also starts the interval until the next such check."""
         interval_s = self.after_s / LOOKS
         if not interval_s:
             return False
@@ -90,7 +96,8 @@ class AlertWatch(Struct, kw_only=True):
         return is_due
 
     def update(self, sample: Sample, now: float, *, alert: Alert | None = None) -> None:
-        """Evaluate the next sample. `alert`: the job's last one about a stall."""
+        """Advance the quiet time with the next `sample`, and set or clear `stall` and `quiet`. `alert`: the job's last
+        alert about a stall."""
         quiet_s = self._quiet_s
         self._age_s += 0.0 if self._at is None else min(now - self._at, POLL_MAX_S)
         self._at = now
@@ -110,7 +117,8 @@ class AlertWatch(Struct, kw_only=True):
         self.quiet = self._due_quiet() if self._row.alert != STALL else None
 
     def _stage_of(self, sample: Sample) -> WorkerStage:
-        """Return the stage of the node's workers together."""
+        """Return one `WorkerStage` for all workers in `sample`, such as SET_UP or STEPS. It selects the signs of life
+        and the kind of alert that apply."""
         readings = sample.readings
         if readings and all(it.is_left or (it.done and not it.phase) for it in readings):
             return WorkerStage.LEFT
@@ -156,7 +164,8 @@ class AlertWatch(Struct, kw_only=True):
             self._alert_before = alert
 
     def _remedy(self) -> str:
-        """Return what would end a stall. It names no option that is set."""
+        """Return the advice at the end of a stall's alert: which option would restart the job, or that a limit is set
+        and will end the round."""
         limit, is_set = self._row.limit, self._is_set(self._row.limit)
         if limit is Limit.EXIT:
             return "the script has finished" + ("" if is_set else f", so only {limit.value} would restart the job")
@@ -177,7 +186,8 @@ class AlertWatch(Struct, kw_only=True):
         return limits.learns or limits.steps_s is not None
 
     def _due_quiet(self) -> Quiet | None:
-        """Return the report of a stage outside of the steps. It is renewed each time the quiet time has doubled."""
+        """Return the `Quiet` to report if the first step or the exit of the workers is overdue by `--warn-after`. None:
+        it is not. A new one is made each time the wait has doubled."""
         is_joining = self._stage is WorkerStage.JOINING
         if is_joining and self._last.join_looks < 2:
             return None  # a healthy worker passes that call too
@@ -190,7 +200,10 @@ class AlertWatch(Struct, kw_only=True):
         return self.quiet if is_known else Quiet(self._row.alert, seconds, self._quiet_note())
 
     def _quiet_note(self) -> str:
-        """Empty: the daemon advises the option of this stage's limit."""
+        """Return the likely reason why no first step or exit has come, such as a wait for peers or for a service.
+
+        Empty: none is known, and the daemon advises the option that would limit the wait.
+        """
         if self._stage is WorkerStage.JOINING:
             return f"workers wait for their peers in {self._last.join_call}"
         starts, fetches = self._stage is WorkerStage.STEP_DUE, _fetches(self._last)

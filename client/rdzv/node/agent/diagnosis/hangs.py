@@ -17,7 +17,8 @@ HUNG_GRACE_S = 1.0
 
 
 def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | EvidenceCollected) -> WorkerGroup:
-    """Return the group of this node after this fact about workers that may hang."""
+    """Return `worker_group` with an updated `hang`, for the next report: whether a worker is beyond its limit, or the
+    evidence that the daemon has asked for."""
     hang = worker_group.hang if worker_group.hang is not None else Hang()
     if isinstance(fact, HangSuspected):
         return replace(worker_group, hang=replace(hang, suspected=fact.suspected))
@@ -26,7 +27,8 @@ def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | Evi
 
 
 def collect_evidence(agent: Agent, now: float) -> Step:
-    """Find out what the workers do, once for each check of the daemon."""
+    """Order `CollectEvidence`, which reads the stacks and collectives of the running workers, once for each hang check
+    of the daemon."""
     worker_group, desired_state = agent.worker_group, agent.desired_state
     if worker_group is None or desired_state is None or not agent.is_current or worker_group.stop_at is not None:
         return agent, []
@@ -37,18 +39,26 @@ def collect_evidence(agent: Agent, now: float) -> Step:
 
 
 def stop_grace_s(agent: Agent) -> float:
-    """Return how long the workers have to stop."""
+    """Return the seconds between SIGTERM and SIGKILL for this node's workers: `--shutdown-timeout`, or at most
+    HUNG_GRACE_S if their round has ended in a hang."""
     grace_s = agent.config.stop_grace_s
     return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s
 
 
 def latest_seat(agent: Agent, group: WorkerGroup) -> Assignment:
-    """Return the seat of these workers with the job's present --max-restarts, which can change during a round."""
+    """Return the daemon's newest `Assignment` for the round of `group`, or else the one with which it began.
+
+    They differ if an operator has changed `--max-restarts` during the round.
+    """
     status = agent.desired_state.status if agent.desired_state is not None else None
     return status if isinstance(status, Assignment) and status.round_uid == group.round_uid else group.assignment
 
 
 def only_warns(limits: HangLimits, seat: Assignment, reading: WorkerReading) -> bool:
-    """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
+    """Return whether a worker that is beyond its limit gets only a warning.
+
+    That is so if the limit is the default of `--rescue` and no restart is left, because a limit that no user has chosen
+    must not end a job.
+    """
     is_chosen = not limits.for_rescue or reading.starts or reading.sleeps or (reading.is_left and limits.exit_s)
     return not is_chosen and seat.restart_count >= seat.max_restarts

@@ -31,7 +31,8 @@ class RankProcess(NamedTuple):
 
 
 def trend_of(free_bytes: Sequence[int], *, has_steps: bool) -> Trend | None:
-    """Return how fast memory runs out, by samples of what is free. None: not steadily, or not soon.
+    """Return how fast the node's free memory shrinks, and when none will be left. `free_bytes` has one sample for each
+    SAMPLE_S. None: it does not shrink steadily, or lasts for long.
 
     Rule "Memory growth": One alert names a process whose steady growth will reach the node's limit within an hour.
     Why: The kill shows neither the process nor the growth. A cache may stop growing, so nothing is restarted.
@@ -55,7 +56,11 @@ def trend_of(free_bytes: Sequence[int], *, has_steps: bool) -> Trend | None:
 def alert(
     trend: Trend, before: Mapping[RankProcess, int], after: Mapping[RankProcess, int], node: str, limit: int
 ) -> str:
-    """Return the alert, by the bytes of the processes one `part_s` apart. Empty: something else takes the memory."""
+    """Return the text of an alert that names the process which grows fastest.
+
+    `before` and `after` have the size of each process, `trend.part_s` apart. Empty: the job's processes do not explain
+    the loss of memory.
+    """
     rates = {process: (size - before[process]) / trend.part_s for process, size in after.items() if process in before}
     if sum(rates.values()) < OWN_SHARE * trend.bytes_a_s:
         return ""

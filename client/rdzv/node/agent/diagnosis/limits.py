@@ -47,7 +47,7 @@ class HangLimits(Struct, frozen=True, kw_only=True):
 
 
 class WorkerReading(Struct, frozen=True, kw_only=True):
-    """What a worker's page and its process show."""
+    """One worker's progress, phase and process state at one poll, from its shared memory and from /proc."""
 
     changed: int  # another value than last time: it has made progress; 0: it has never reported any
     phase: str = STEPS
@@ -74,7 +74,7 @@ class WorkerReading(Struct, frozen=True, kw_only=True):
 
     @property
     def starts(self) -> bool:
-        """Whether the limit of the start applies to it."""
+        """Whether the worker is still starting, so that `--start-timeout` applies to it instead of `--hang-timeout`."""
         return not self.changed or (self.stage is Stage.STARTING and not self.phase)
 
 
@@ -96,7 +96,8 @@ class IdleTime(Struct, frozen=True, kw_only=True):
 
 
 class ProgressWatch(Struct):
-    """Counts the time without progress of each worker, round after round."""
+    """Counts for each worker how long it has made no progress, and computes its limit. It learns the longest pauses of
+    all rounds, for `--hang-timeout=auto`."""
 
     limits: HangLimits
     _at: float | None = None  # of the last poll
@@ -110,7 +111,8 @@ class ProgressWatch(Struct):
         self._at, self._idle, self._slept, self._after_phase = None, {}, {}, {}
 
     def update(self, readings: Mapping[int, WorkerReading], now: float) -> dict[int, IdleTime]:
-        """Return the state of each worker. `now` is in seconds of any monotonic clock."""
+        """Take one poll's `readings`, and return how long each worker has made no progress and how long it may, by
+        local rank. `now` is in seconds of any monotonic clock."""
         passed_s = 0.0 if self._at is None else min(now - self._at, TICK_MAX_S)
         self._at = now
         found = {}
@@ -141,7 +143,10 @@ class ProgressWatch(Struct):
             self._longest[reading.phase] = max(self._longest.get(reading.phase, 0.0), took_s)
 
     def _is_awaited(self, rank: int, reading: WorkerReading, passed_s: float, limit_s: float) -> bool:
-        """Return whether others may wait for this worker. After its phase, they get the time of a step."""
+        """Return whether other workers may rightly be blocked by this one, so that their waiting is no hang.
+
+        That holds during its first steps, during a phase, and for one step's limit after a phase.
+        """
         if reading.phase:
             self._after_phase[rank] = 0.0
             return reading.phase != WAITS
@@ -188,7 +193,10 @@ class ProgressWatch(Struct):
         return self._learnt_s(reading.phase) if self.limits.learns and self._longest_s(reading.phase) else 0.0
 
     def limit_of(self, rank: int, reading: WorkerReading) -> float:
-        """Return the same, with what is known of the present pause of this local rank."""
+        """Return how long the worker with this local rank may make no progress; 0: no limit.
+
+        Here it is `limit_s(reading)`, and `HangWatch` extends it while the worker does other work.
+        """
         return self.limit_s(reading)
 
     def step_limit_s(self) -> float:
@@ -206,7 +214,8 @@ class ProgressWatch(Struct):
 
 
 class BusyWatch(Struct, kw_only=True):
-    """Finds the workers that would lose work if they had to leave their round now. It lasts for one wait."""
+    """Finds the workers that would lose work if they were stopped now, such as one in an evaluation. A new one is made
+    for each wait."""
 
     progress: ProgressWatch
     must_leave: bool  # their round is over already
@@ -244,6 +253,7 @@ class BusyWatch(Struct, kw_only=True):
 
 
 def all_save(readings: Mapping[int, WorkerReading], *, has_snapshots: bool = False) -> bool:
-    """Return whether an agreed stop keeps work that these workers would lose otherwise."""
+    """Return whether all these workers would save their state at an agreed stop: each calls `should_stop()` regularly,
+    and none keeps its state anyway in a loop over `rdzv.rounds()`."""
     needed_calls = 1 if has_snapshots else LOOP_CALLS  # such a training makes a call in each step
     return bool(readings) and all(it.calls >= needed_calls and not it.in_loop for it in readings.values())

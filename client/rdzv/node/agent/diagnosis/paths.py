@@ -26,7 +26,8 @@ _PEER_IS_GONE = ("NODE_LOST", "NODE_LEFT", "NODE_REMOVED")
 
 
 def to_check(own: Paths, peer: Paths) -> dict[Path, list[str]]:
-    """Return one path for each address of a neighbour, with the libraries that both nodes have and it serves."""
+    """Return which addresses of the neighbour `peer` this node must test: one `Path` for each, with the libraries
+    (gloo, NCCL) that would listen there and that both nodes have."""
     found: dict[Path, list[str]] = {}
     for path in peer.paths:
         if path.library != DAEMON and (path.library == GLOO or own.of(path.library) is not None):
@@ -35,18 +36,23 @@ def to_check(own: Paths, peer: Paths) -> dict[Path, list[str]]:
 
 
 def detours(paths: Paths, failed: Path) -> list[Path]:
-    """Return the paths of a node that could replace this one, that towards the daemon first."""
+    """Return a node's other network paths, which its workers could use in place of `failed`. Loopback is left out, and
+    the path towards the daemon comes first."""
     others = {it.address: it for it in reversed(paths.paths) if it.address != failed.address and it.interface != "lo"}
     return list(others.values())
 
 
 def is_replaceable(own: Paths) -> bool:
-    """Return whether a check may still give the workers another interface, so that their start must wait for it."""
+    """Return whether this node has a network interface that the user has not chosen, and another one to fall back to.
+
+    The start of its workers then waits for the neighbours' checks.
+    """
     return any(it.library != DAEMON and not it.is_chosen and detours(own, it) for it in own.paths)
 
 
 def detoured(own: Paths, libraries: Collection[str], address: str) -> Paths:
-    """Return the paths after a neighbour has reached this address for these libraries.
+    """Return this node's paths with `libraries` moved to `address`, after a neighbour could reach the node only there.
+    A path that the user has chosen stays.
 
     Rule "Detour": If a neighbour does not reach an interface that the user has not chosen, but reaches another one,
     the workers get that one. Their start waits for the neighbours only if the node has such another interface.
@@ -66,19 +72,25 @@ def detoured(own: Paths, libraries: Collection[str], address: str) -> Paths:
 
 
 def variable(path: Path) -> tuple[str, str]:
-    """Return the variable that gives workers this path. NCCL would read a bare name as a prefix."""
+    """Return the name and the value of the variable, such as GLOO_SOCKET_IFNAME, that makes workers use the interface
+    of `path`. NCCL's value begins with "=", or it would match as a prefix."""
     return VARIABLES[path.library], path.interface if path.library == GLOO else f"={path.interface}"
 
 
 def is_news(agent: Agent, round_uid: str) -> bool:
-    """Return whether a failed check of this round still means something. A node that has died answers none."""
+    """Return whether a failed network check of this round deserves an alert.
+
+    It does not if this node has succeeded or leaves, or if the round broke because a node is gone, which answers no
+    check.
+    """
     group = agent.worker_group
     is_current = group is not None and group.round_uid == round_uid and not agent.succeeded
     return is_current and agent.leaving is None and agent.break_kind not in _PEER_IS_GONE
 
 
 def mixed_families(own: Paths, peer: Paths) -> str:
-    """Return the alert if gloo would refuse to connect these nodes. Empty: it would not."""
+    """Return an alert if gloo would listen at an IPv6 address on this node and at an IPv4 address on `peer`, which it
+    cannot mix. Empty otherwise."""
     mine, other = own.of(GLOO), peer.of(GLOO)
     if mine is None or other is None or ":" not in mine.address or ":" in other.address:
         return ""
@@ -89,8 +101,11 @@ def mixed_families(own: Paths, peer: Paths) -> str:
 
 
 def failure(own: Paths, peer: Paths, path: Path, libraries: Iterable[str], result: Result, works: Path | None) -> str:
-    """Return the alert for a failed check. `works`: another path of the peer that has passed it. Empty: the peer gives
-    that one to its workers."""
+    """Return the alert, with a remedy, for a failed connection to `path` of the neighbour `peer`.
+
+    `works`: another path of that node which has passed the check. Empty: its workers will use `works`, so nothing is
+    wrong.
+    """
     open_ = [it for it in libraries if works is None or getattr(peer.of(it), "is_chosen", False)]
     if not open_:
         return ""

@@ -34,7 +34,8 @@ ENDED_MAX = 8  # this many changes of the phase also show that a worker has gone
 
 
 class Look(Struct, frozen=True, kw_only=True):
-    """What a worker has done in its pause so far. Only the growth of the counts has a meaning."""
+    """Counters of what a worker has done since its last progress: bytes moved, collectives finished, and positions in
+    the code. Only their growth between two looks has a meaning."""
 
     moved_bytes: int = 0
     collectives: Mapping[str, int] = field(default_factory=dict)  # by group; a group may be missing
@@ -59,10 +60,15 @@ class Look(Struct, frozen=True, kw_only=True):
 
 
 class PauseWatch:
-    """One worker, from one report of progress to the next."""
+    """Follows one worker from one report of progress to the next.
+
+    From a series of `Look`, it decides whether the worker still does useful work, and how long the pause may last
+    before it is a hang.
+    """
 
     def __init__(self, reading: WorkerReading, stopped: StoppedPause | None) -> None:
-        """`stopped`: the job's last hang, if it was at this step."""
+        """Begin to follow a pause that starts at `reading`. `stopped`: the job's last hang, if that was at the same
+        step; this pause may then show that it was no hang."""
         self.reading = reading
         self.idle_s = 0.0
         self.usual_s = 0.0  # the limit if nothing moves; 0: none
@@ -96,13 +102,18 @@ class PauseWatch:
 
     @property
     def work(self) -> str:
-        """What the worker does, for people. Empty: nothing has moved, or that is too long ago."""
+        """What the worker does in this pause, for an alert, such as "it reads or writes data". Empty: nothing has
+        moved, or that is too long ago."""
         if self._work and self._goes_on(self._worked_s):
             return self._work
         return "it runs Python code" if self._seen.new_places and self._goes_on(self._ran_s) else ""
 
     def _goes_on(self, seen_s: float) -> bool:
-        """Return whether work that was last seen at this time still counts."""
+        """Return whether work that was last seen `seen_s` into the pause still extends it.
+
+        It does for the usual limit from then on. Work at the very beginning extends nothing, because loaders prefetch
+        then.
+        """
         from_s = seen_s if seen_s > PREFETCH_SHARE * self.usual_s else 0.0
         return not self.usual_s or self.idle_s < from_s + self.usual_s
 
@@ -115,7 +126,8 @@ class PauseWatch:
         return max(LONG_MIN_S, self._seen.group_timeout_s)
 
     def add(self, look: Look) -> Sign:
-        """Note a look, and return its signs of life."""
+        """Compare `look` with the one before, note when the worker has last worked, and return the signs of life
+        between the two."""
         if not self._has_long_limit:
             # A worker that has waited for another one moves too, until its step ends. That needs no alert.
             self._alert_s = max(self._alert_s, self.idle_s + self._settle_s)
@@ -149,7 +161,8 @@ class PauseWatch:
         return self._seen.place in stopped.places or (stopped.was_long and bool(self.work))
 
     def limit_s(self) -> float:
-        """Return how long this pause may last, by the looks so far. 0: it has no limit.
+        """Return how many seconds this pause may last before it counts as a hang: the usual limit, or a longer one if
+        the worker is seen to work or to save. 0: it has no limit.
 
         Rule "Pause with work": A pause in which a worker finishes collectives, reaches new places, or reads or writes
         data gets an alert and the long limit. It is a hang if that work has stopped for the usual limit, or if no
@@ -158,6 +171,9 @@ class PauseWatch:
         that hang has had it.
         Why: No user has chosen this limit, and torchrun would wait. Load proves nothing, because NCCL spins in a wait.
         Checked in tests/daemon/sim/test_pauses.py.
+
+        Example: the usual limit is 120 s. An evaluation of 10 minutes whose collectives finish gets one alert, and goes
+        on. A worker that waits in one all-reduce is a hang after 120 s.
         """
         if not self.usual_s or (self.repeats is not None and self.repeats.was_long):
             return 0.0
@@ -173,7 +189,8 @@ class PauseWatch:
         return self.repeats is not None or (bool(self.work) and not self.saves)
 
     def take_alert(self, rank: int) -> str:
-        """Return the text of an alert once, when the pause outlasts its usual limit. Empty: none is due."""
+        """Return the text of an alert that `rank` has outlasted its usual limit and gets the long one. It is returned
+        once for each pause. Empty: none is due."""
         if not self._has_long_limit or not self.usual_s or self.idle_s < max(self.usual_s, self._alert_s):
             return ""
         if self.repeats is None and self.idle_s > max(self._worked_s, self._ran_s) + self.usual_s / 2:
@@ -191,7 +208,8 @@ class PauseWatch:
 
 
 class CountedPause(PauseWatch):
-    """One worker, from one counted step to the next."""
+    """A `PauseWatch` for a worker whose steps the launcher counts by itself, from its optimizer. Such a pause is a hang
+    only if nothing moves in it."""
 
     @property
     def _interval_s(self) -> float:
@@ -199,7 +217,8 @@ class CountedPause(PauseWatch):
 
     @property
     def works(self) -> bool:
-        """Whether something has moved lately, or the looks are too few to deny that.
+        """Whether the pause must not count as a hang: the worker has moved data, finished a collective or run code
+        within its limit, or there are too few looks to rule that out.
 
         Rule "Counted pause": A pause between steps that are counted by default is a hang only if nothing has moved in
         it for --hang-timeout, or for 900 s in a save. Work has no limit.
@@ -213,7 +232,7 @@ class CountedPause(PauseWatch):
 
 
 class HangWatch(ProgressWatch):
-    """A ProgressWatch that extends the limits of pauses with work.
+    """A `ProgressWatch` that gives a worker more time while it makes no step but still works, as in an evaluation.
 
     Under the default limit it learns together with the job's other nodes. Otherwise a worker with counted steps has no
     limit while it works.
@@ -236,7 +255,10 @@ class HangWatch(ProgressWatch):
         return found
 
     def excuse(self, ranks: Collection[int]) -> dict[int, IdleTime]:
-        """In place of `update`, while the launcher holds its workers up. All limits begin anew afterwards."""
+        """Restart all limits, and return these local ranks as working.
+
+        Call it in place of `update` while the launcher itself blocks its workers, as when nothing reads their output.
+        """
         self.begin_round()
         self._after_phase = dict.fromkeys(ranks, 0.0)  # the others will need the time of a step to follow
         return dict.fromkeys(ranks, IdleTime(idle_s=0.0, limit_s=0.0, is_awaited=True, pause=WorkerPause(works=True)))
@@ -244,7 +266,8 @@ class HangWatch(ProgressWatch):
     def _extend_counted(
         self, readings: Mapping[int, WorkerReading], found: dict[int, IdleTime]
     ) -> dict[int, PauseWatch]:
-        """Change the limits in `found`, and return the pauses."""
+        """Remove the limit in `found` for each worker with counted steps that still works in its pause. Return the
+        `PauseWatch` of each worker with counted steps, by local rank."""
         watches: dict[int, PauseWatch] = {}
         for rank, reading in readings.items():
             idle = found[rank]
@@ -267,7 +290,8 @@ class HangWatch(ProgressWatch):
     def _extend_default(
         self, readings: Mapping[int, WorkerReading], found: dict[int, IdleTime]
     ) -> dict[int, PauseWatch]:
-        """Change the limits in `found`, and return the pauses."""
+        """Extend the limit in `found` for each worker that has the default limit of `--rescue` and still works in its
+        pause. Return the `PauseWatch` of each worker, by local rank."""
         watches = {}
         for rank, reading in readings.items():
             watch = self.watches.get(rank)
@@ -284,7 +308,8 @@ class HangWatch(ProgressWatch):
         return watches
 
     def _is_default(self, reading: WorkerReading) -> bool:
-        """Return whether no user has chosen the limit of this worker."""
+        """Return whether this worker is under the default limit of `--rescue`: it is neither starting nor finished, and
+        no timeout of a phase or of the exit applies."""
         has_exit_limit = reading.is_left and self.limits.exit_s is not None
         is_over = reading.done or reading.has_finished
         return not (reading.starts or is_over or reading.phase_limit_s or has_exit_limit)
@@ -302,7 +327,8 @@ class HangWatch(ProgressWatch):
         return watch.limit_s()
 
     def _stopped_at(self, reading: WorkerReading) -> StoppedPause | None:
-        """Return the job's last hang, if this worker is at its step."""
+        """Return the record of the job's last hang if this worker is at the step where that was, or if that step is
+        unknown. None otherwise."""
         stopped = self.known.stopped
         if stopped is None or stopped.step is None:
             return stopped
@@ -312,12 +338,16 @@ class HangWatch(ProgressWatch):
         return stopped if self.after_step is not None and abs(self.after_step - stopped.step) <= 1 else None
 
     def _learn(self, reading: WorkerReading, took_s: float) -> None:
-        """The default limit learns later, in `_end`. A true hang also ends with a report, when its rescue begins."""
+        """Learn from a pause of `took_s` that has ended, except under `--rescue`.
+
+        There `_end` does it after the next step, because a true hang also ends with a report when its rescue begins.
+        """
         if not self.limits.for_rescue:
             super()._learn(reading, took_s)
 
     def _end(self, rank: int, watch: PauseWatch, after: WorkerReading) -> None:
-        """Note the end of a pause, and learn from it as soon as the training has gone on."""
+        """Note that the pause of `watch` has ended with the reading `after`. Its length raises later limits only once
+        the training has really gone on."""
         watch.idle_s += limits.TICK_S
         ended = self._ended.setdefault(rank, [])
         ended.append(watch)
@@ -329,7 +359,8 @@ class HangWatch(ProgressWatch):
                 self._share(passed)
 
     def _share(self, passed: PauseWatch) -> None:
-        """Add a pause to those of the job, if it changes a limit or refutes the last hang."""
+        """Add the length of a pause that has ended to `known`, which all nodes share, if it raises a limit or shows
+        that the job's last hang was only a long pause."""
         phase = passed.reading.phase
         seconds = math.ceil(self._longest.get(phase, 0.0))
         harmless_s = limits.LEARNT_MIN_S / limits.LEARNT_FACTOR if phase else limits.RESCUE_MIN_S / limits.RESCUE_FACTOR

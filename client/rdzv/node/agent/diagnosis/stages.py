@@ -14,7 +14,8 @@ from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, STALL
 
 
 class Sign(enum.Flag):
-    """What a worker has done between two samples."""
+    """The kinds of activity that a worker can show between two samples. The table of stages says which of them count as
+    life."""
 
     NONE = 0
     STEP = enum.auto()
@@ -33,6 +34,8 @@ ACTIVITY = Sign.FEW_BYTES | Sign.OLD_PLACE
 
 
 class WorkerStage(enum.Enum):
+    """How far a worker has come in its round. The stage selects its signs of life, its alert and its limit in TABLE."""
+
     SET_UP = enum.auto()  # before a first step, of which it is not known whether one will be seen
     JOINING = enum.auto()  # the same, while it connects to its peers
     STEP_DUE = enum.auto()  # before a first step that is expected
@@ -44,7 +47,7 @@ class WorkerStage(enum.Enum):
 
 
 class Limit(enum.Enum):
-    """What ends the round of a worker without progress. The value is its name for users."""
+    """The option that limits how long a worker in some stage may make no progress. The value is its name for users."""
 
     START = "--start-timeout"
     FIRST_STEPS = "a multiple of --hang-timeout"

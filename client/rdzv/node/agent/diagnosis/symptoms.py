@@ -45,8 +45,10 @@ _USES_LOCAL_RANK = re.compile(r"""\.local_rank\b|\[['"]local_rank['"]\]""")
 def of_failure(
     it: WorkerEnded, who: str, *, shm: tuple[int, int], had_oom: bool, is_first_node: bool, memory_bytes: int = 0
 ) -> Alerted | None:
-    """Return the alert that explains the end of a worker. `shm`: the used bytes of /dev/shm, and all. `had_oom`: the
-    kernel has killed a process for lack of memory. `memory_bytes`: the limit of that memory; 0: unknown."""
+    """Return an alert that names the likely reason for a worker's failure: a full /dev/shm, a dead loader process, or a
+    checkpoint that only the first node has. None: it is none of them. `shm`: the used bytes of /dev/shm, and its size.
+    `had_oom`: the kernel has killed a process for lack of memory. `memory_bytes`: the limit of that memory; 0:
+    unknown."""
     used, size = shm
     is_full = used >= FULL_SHARE * size
     if size and (it.signal == signal.SIGBUS or _NO_SHM.search(it.text)) and (is_full or size < SMALL_SHM_BYTES):
@@ -71,7 +73,8 @@ def of_failure(
 
 
 def others_on_gpu(text: str) -> dict[int, str]:
-    """Return the memory of each other process on a GPU that is full, by the pid in torch's error.
+    """Read from torch's out-of-memory error in `text` which other processes use that GPU, and return the memory of each
+    by its pid.
 
     In a container, torch does not recognise its own process, and lists it like another one. That is then the one whose
     memory is the least that covers torch's own count.
@@ -87,13 +90,14 @@ def others_on_gpu(text: str) -> dict[int, str]:
 
 
 def _bytes(size: str) -> float:
-    """Return the value of a text like "21.40 GiB"."""
+    """Return the number of bytes in a size like "21.40 GiB"."""
     number, _, unit = size.partition(" ")
     return float(number) * _UNITS.get(unit, 1)
 
 
 def of_full_gpu(who: str, sizes: Mapping[int, str], ranks: Mapping[int, int], names: Mapping[int, str]) -> Alerted:
-    """Return the alert that names these processes. `ranks`: of this node's workers. `names`: of other programs.
+    """Return the alert that names the other processes on the full GPU of the worker `who`, with a remedy. `sizes`:
+    their memory. `ranks`: the ranks of this node's workers. `names`: the names of other programs.
 
     All are by pid. A container sees other pids than the driver, so a process may be in neither.
     """
@@ -115,7 +119,7 @@ def of_full_gpu(who: str, sizes: Mapping[int, str], ranks: Mapping[int, int], na
 
 
 def lacks_rdzv(text: str) -> bool:
-    """Return whether a worker has failed for want of rdzv, or of a package that the launcher's lent copy needs."""
+    """Return whether a worker's error `text` shows that its Python lacks rdzv, or a package that rdzv imports."""
     in_lent_copy = r"/rdzv/__init__\.py(?s:.*)No module named '(grpc|google|msgspec)"
     return "No module named 'rdzv'" in text or bool(re.search(in_lent_copy, text))
 
@@ -152,8 +156,8 @@ def has_local_rank(arguments: Sequence[str]) -> bool:
 
 
 def of_local_rank(script: str, sources: Sequence[str]) -> str:
-    """Return a line for a script that expects the argument of torch.distributed.launch. Empty: it does not. `sources`:
-    its text, and that of its own modules."""
+    """Return a warning if the script declares and uses `--local-rank`, which only torch.distributed.launch passes, and
+    never reads LOCAL_RANK. Empty otherwise. `sources`: the text of the script and of its own modules."""
     declared = next(filter(None, map(_DECLARES_LOCAL_RANK.search, sources)), None)
     if (
         declared is None
@@ -168,7 +172,8 @@ def of_local_rank(script: str, sources: Sequence[str]) -> str:
 
 
 def is_alone(desired: DesiredState | None) -> bool:
-    """Return whether this node has met no other one."""
+    """Return whether this node has met no other node so far: no daemon has answered, it waits alone for the first
+    round, or it is the only member of that round."""
     if desired is None:
         return True
     if isinstance(desired.status, Assignment):
@@ -177,6 +182,7 @@ def is_alone(desired: DesiredState | None) -> bool:
 
 
 def _place(output: str) -> str:
-    """Return the innermost line of the user's own code in the stack of a crash. Empty: the output has none."""
+    """Return " at FUNCTION (FILE:LINE)" for the innermost frame of the user's own code in the crash stack in `output`.
+    Empty: there is none."""
     own = (it for it in _CRASHED_AT.findall(output) if not any(path in it[0] for path in LIBRARIES))
     return next((f" at {name} ({path.rpartition('/')[2]}:{line})" for path, line, name in own), "")

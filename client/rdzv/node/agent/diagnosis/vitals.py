@@ -33,7 +33,8 @@ PRINTED_MAX = 64
 
 
 def alerted(agent: Agent, fact: Alerted) -> Agent:
-    """Return the agent with an alert of its own, unless it has had one of this kind in this round."""
+    """Add an alert that this node has found to `diagnosis.alerts`, so that it is reported and printed. A second one of
+    the same kind in the same round is dropped."""
     number = agent.worker_group.assignment.round if agent.worker_group is not None else 0
     if any((it.kind, it.round) == (fact.kind, number) for it in agent.diagnosis.alerts_printed):
         return agent
@@ -42,7 +43,8 @@ def alerted(agent: Agent, fact: Alerted) -> Agent:
 
 
 def follow(agent: Agent, _: float) -> Step:
-    """Print the new alerts, and stop reporting those that the daemon has."""
+    """Print each alert of the job or of this node that is not printed yet, and stop reporting the node's own alerts
+    once the daemon has returned them."""
     of_job = agent.desired_state.work.alerts if agent.desired_state is not None else ()
     if not of_job and not agent.diagnosis.alerts:
         return agent, []
@@ -64,14 +66,19 @@ def follow(agent: Agent, _: float) -> Step:
 
 
 def _concerns(agent: Agent, alert: Alert) -> bool:
-    """Return whether this node prints the alert. Only the members of a round print that it goes on after a silence."""
+    """Return whether this node prints `alert`. The end of a silence or a stall is printed only by the members of that
+    round, and a spare prints only its own alerts."""
     if alert.kind in (SILENCE_OVER, STALL_OVER):
         return _was_member(agent, alert)
     return alert in agent.diagnosis.alerts or not waits.is_planned_spare(agent)
 
 
 def _text_of(agent: Agent, alert: Alert) -> str:
-    """Return the text of an alert. A member has printed the cause of its round, so one about a host leaves that out."""
+    """Return the text to print for `alert`.
+
+    An alert about a bad host ends with that host's last fault. A member of that round has printed the fault already, so
+    it is cut off there.
+    """
     repeated = next((host.fault_chars for host in agent.hosts.bad if host.text == alert.text), 0)
     return alert.text[:-repeated] if repeated and _was_member(agent, alert) else alert.text
 
@@ -81,7 +88,8 @@ def _was_member(agent: Agent, alert: Alert) -> bool:
 
 
 def reservation(agent: Agent) -> str:
-    """Return what must follow the words "job succeeded". Empty: nothing."""
+    """Return the ", but ..." that follows "job succeeded" after alerts that put the result in doubt, such as lost steps
+    or a resume that differs. Empty: there were none."""
     last = agent.watermark.round
     found = (
         it
@@ -94,12 +102,13 @@ def reservation(agent: Agent) -> str:
 
 
 def lost_steps(agent: Agent) -> list[str]:
-    """Return the last line about a restart that has lost steps, if there is one."""
+    """Return the text of the last alert that a restart has lost steps, as a list of at most one line."""
     return [alert.text for alert in agent.diagnosis.alerts_printed if alert.kind == LOST_STEPS][-1:]
 
 
 def retried_step(agent: Agent) -> int:
-    """Return the step whose refused update has broken the last round. 0: it had another cause."""
+    """Return the step at which an update with NaN or infinity has broken the last round, and which the job now tries
+    again. 0: that round had another cause."""
     cause = agent.desired_state.cause if agent.desired_state is not None else None
     if cause is None or cause.failure is None or cause.failure.kind != NOT_FINITE:
         return 0
@@ -107,7 +116,8 @@ def retried_step(agent: Agent) -> int:
 
 
 def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:
-    """Return the worker group with a new measurement. Checksums are reported when all workers have that of one step."""
+    """Store a new measurement in `group.vitals`, for the next report. Checksums of the weights are held back until all
+    workers of the node have sent that of the same step."""
     vitals, value = group.vitals, fact.value
     if isinstance(value, ReplicaSum):
         sums = (*(it for it in group.sums if it.rank != value.rank), value)

@@ -16,8 +16,11 @@ PAUSE_GROWTHS_MAX = 10  # the maximum is reached by then, and the power must not
 
 
 def after_round(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
-    """Pause before the next offer if workers failed at once, from the second time in a row on. The script will probably
-    fail again. In an outage, the daemon makes the pauses."""
+    """Count the rounds in a row whose workers have failed within a second of their start.
+
+    From the second one on, delay the next offer by a pause that doubles, because the script will probably fail again.
+    In an outage, the daemon makes the pauses instead.
+    """
     has_other_pause = worker_group.verdict.is_try or bad_host.cannot_start(agent)
     if has_other_pause or not any(_failed_at_once(worker_group, failure) for failure in worker_group.failures):
         return agent.with_failures(instant_failures=0), []
@@ -32,7 +35,8 @@ def after_round(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
 
 
 def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
-    """Return whether the worker failed at once. A signal is sent from outside, so it does not count."""
+    """Return whether the worker could not be started, or has exited with an error within AT_ONCE_S. A signal comes from
+    outside, so it does not count."""
     if failure.kind == SPAWN:
         return True
     return (

@@ -11,6 +11,7 @@ from rendezvousd.common.hosts import NO_START, UNFIT, BadHost
 
 
 def own_verdict(agent: Agent) -> BadHost | None:
+    """Return the daemon's finding that this node's host is or may be bad. None: it has none."""
     own = (agent.config.node_name, agent.config.machine)
     return next((host for host in agent.hosts.bad if (host.node_name, host.machine) == own), None)
 
@@ -21,7 +22,11 @@ def cannot_start(agent: Agent) -> bool:
 
 
 def is_ready(agent: Agent) -> bool:
-    """Return False if this host cannot train, or is bad and the job does without it."""
+    """Return whether the node passes its readiness probe.
+
+    It fails if its workers cannot start, if its host is bad and the job runs without it, or if it has no seat and fails
+    a health check.
+    """
     verdict = own_verdict(agent)
     is_spare = agent.desired_state is not None and bool(agent.desired_state.active_round_uid) and not agent.is_current
     if verdict is not None and (verdict.evidence == NO_START or (verdict.is_confirmed and is_spare)):
@@ -30,7 +35,7 @@ def is_ready(agent: Agent) -> bool:
 
 
 def follow(agent: Agent, _: float) -> Step:
-    """Leave the job, so that a scheduler replaces this host.
+    """Leave the job if the daemon has found this host bad, so that a scheduler replaces it.
 
     Rule "Replacement": With `--bad-hosts-file`, the launcher of a bad host exits with 91 if its health check fails, or
     if its workers no longer start and its ranks have started elsewhere. It hands over its saved state first.

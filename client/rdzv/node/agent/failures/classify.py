@@ -82,7 +82,8 @@ def collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: fl
 
 
 def refused_update(group: WorkerGroup, fact: Measured, now: float) -> WorkerGroup:
-    """A worker that has refused an update has failed, and stays alive for the rescue."""
+    """Fail the group with NOT_FINITE if `fact` reports that a worker has refused an update with NaN or infinity. The
+    worker stays alive for the rescue."""
     it = fact.value
     if not isinstance(it, RefusedUpdate) or group.stop_at is not None or group.terminated:
         return group
@@ -92,7 +93,8 @@ def refused_update(group: WorkerGroup, fact: Measured, now: float) -> WorkerGrou
 
 
 def has_used_up_grace(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> bool:
-    """Return whether --shutdown-timeout has ended the worker. A part of it may have passed before the stop."""
+    """Return whether this worker was killed because it did not stop within `--shutdown-timeout`, which deserves a
+    warning. Waits before the stop count towards that time."""
     if fact.signal != signal.SIGKILL or group.stop_at is None or fact.local_rank in group.ended:
         return False
     if agent.skips_grace or group.lease_expired or agent.break_kind == WORKER_HUNG or fact.kind == OOM:

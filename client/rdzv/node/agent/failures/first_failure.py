@@ -19,7 +19,8 @@ START_SHARE = 0.5  # of the time that the workers have run: by so much, one node
 
 
 def note(agent: Agent, now: float) -> Step:
-    """Record when the wait begins, and forget it after the order to stop."""
+    """Set `victims_since` when a stop must begin to wait for the worker that has failed first, and clear it once the
+    stop is ordered."""
     group = agent.worker_group
     if agent.failures.victims_since is None:
         return (agent.with_failures(victims_since=now) if _waits(agent) else agent), []
@@ -28,7 +29,12 @@ def note(agent: Agent, now: float) -> Step:
 
 
 def due_at(agent: Agent) -> float | None:
-    """Return until when the stop waits. None: it does not."""
+    """Return until when the stop waits for the worker that has failed first to exit and report its error. None: it does
+    not wait.
+
+    Example: rank 2 raises, and closes its connections while it still flushes its logs. Rank 3 exits first, with a
+    connection error. The stop waits up to 2 s, so that rank 2 becomes the root cause.
+    """
     if agent.failures.victims_since is None or not _waits(agent):
         return None
     group = agent.worker_group
@@ -41,7 +47,7 @@ def due_at(agent: Agent) -> float | None:
 
 
 def waited_s(agent: Agent, now: float) -> float:
-    """Return how much of the grace the wait has used."""
+    """Return the seconds that the stop has waited for the first failure. They are taken from the workers' grace."""
     return (
         0.0
         if agent.failures.victims_since is None
@@ -58,7 +64,8 @@ def _waits(agent: Agent) -> bool:
 
 
 def _is_witness(agent: Agent) -> bool:
-    """Return whether the workers of another node have failed at their start, and those of this one have not yet."""
+    """Return whether this node's workers must run on for a moment, because those of another node have failed at their
+    start. Whether these fail too shows the daemon if that host is at fault."""
     group = agent.worker_group
     cause = agent.desired_state.cause if agent.desired_state is not None and agent.break_kind else None
     if group is None or cause is None or cause.failure is None or not cause.failure.at_start or agent.leaving_for_good:

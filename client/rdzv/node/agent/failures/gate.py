@@ -28,7 +28,8 @@ MEMORY_POLL_S, MEMORY_WAIT_S = 0.05, 5.0
 
 
 def check(agent: Agent, now: float) -> Step:
-    """Begin a check if one is due, and end the checks of a node that has a seat."""
+    """Begin a health check if the node is free and one is due, with `ReadHardware` or `RunHealthCommand`. Order
+    `EndChecks` when the node takes a seat or leaves."""
     gate, config, group = agent.failures.gate, agent.config, agent.worker_group
     if not agent.has_checks:
         return agent, []
@@ -50,12 +51,13 @@ def check(agent: Agent, now: float) -> Step:
 
 
 def check_again(agent: Agent) -> Agent:
-    """Return the agent whose offer waits for a new check, because workers without a round have ended."""
+    """Discard the last result of the health checks, so that the offer waits for a new check. Call this when workers
+    that were started without a round have ended."""
     return agent.with_failures(gate=replace(agent.failures.gate, is_known=False, is_running=False, again_at=0.0))
 
 
 def due_at(agent: Agent) -> float | None:
-    """Return when the next check begins. None: it waits for a fact."""
+    """Return when the next health check begins. None: the node has no checks, is not free, or has one running."""
     return (
         agent.failures.gate.again_at
         if agent.has_checks and _is_free(agent) and not agent.failures.gate.is_running
@@ -120,7 +122,8 @@ def _run_command(agent: Agent, gate: Gate) -> Step:
 
 
 def _conclude(agent: Agent, gate: Gate, now: float) -> Step:
-    """Replace the last result, and print what is new."""
+    """End a health check: store its findings and warnings in the gate, print those that are new, and set the time of
+    the next check."""
     findings = tuple(it for it in gate.pending if it.check in agent.config.enforced_checks)
     warnings = (*gate.pending_warnings, *(it.text for it in gate.pending if it not in findings))
     known = {*gate.warnings, *(it.check for it in gate.findings)}

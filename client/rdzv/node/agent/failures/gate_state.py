@@ -11,7 +11,8 @@ EXIT = "exit"  # the check that all killed workers are reaped
 
 
 class Gate(Struct, frozen=True, kw_only=True):
-    """The last result of the checks, and the check that runs."""
+    """The state of the health checks that a node runs before it offers itself: their last result, and the one that
+    runs."""
 
     baseline: Baseline = field(default_factory=Baseline)
     failed: tuple[Finding, ...] = ()

@@ -47,7 +47,8 @@ _GPU_ERROR = re.compile(r"(?:CUDA|NCCL) error(?!: out of memory)|AcceleratorErro
 
 
 class Baseline(Struct, frozen=True, kw_only=True):
-    """What earlier readings have shown."""
+    """What earlier readings of the hardware have shown: links and ports that were up, ECC errors, and memory in use. A
+    new reading is compared with it."""
 
     links: frozenset[tuple[int, int]] = frozenset()  # GPUs and their NVLinks that were ever up
     ports: frozenset[str] = frozenset()  # that were ever active
@@ -55,7 +56,8 @@ class Baseline(Struct, frozen=True, kw_only=True):
     memory: Mapping[int, int] = field(default_factory=dict)  # bytes in use before the first round
 
     def after(self, reading: HardwareReading, *, resets_memory: bool) -> Baseline:
-        """Return the baseline with this reading. `resets_memory`: no memory in use belongs to this job."""
+        """Return the baseline updated with `reading`. `resets_memory`: the job has had no workers here yet, so the GPU
+        memory now in use becomes the level to compare with."""
         gpus = reading.gpus.items()
         memory = {at: it.used_bytes for at, it in gpus if it.used_bytes is not None}
         return Baseline(
@@ -67,26 +69,30 @@ class Baseline(Struct, frozen=True, kw_only=True):
 
 
 class RoundFailures(Struct, frozen=True, kw_only=True):
-    """How the workers of this node have failed in its last round. Secondary failures do not count."""
+    """Whether a worker of this node has failed by itself in the last round, and whether its script was at fault. It
+    decides whether a hardware event counts as the cause."""
 
     by_itself: bool = False
     by_its_script: bool = False  # with an exception that is no error of CUDA or NCCL
 
 
 def failed(texts: Iterable[str]) -> RoundFailures:
-    """Classify the texts of failures that are not secondary."""
+    """Return whether workers have failed by themselves, and whether all of them did with an exception that is no GPU
+    error. `texts`: the errors of the failures that are not secondary."""
     own = ["Traceback (most recent call last)" in text and not _GPU_ERROR.search(text) for text in texts]
     return RoundFailures(by_itself=bool(own), by_its_script=bool(own) and all(own))
 
 
 def findings(reading: HardwareReading) -> tuple[Finding, ...]:
-    """Return what makes the node unfit."""
+    """Return the proven faults of the job's GPUs in `reading`, such as a lost GPU or one that needs a reset. They make
+    the node unfit for a seat."""
     texts = [f"{it.name} {why}" for it in reading.gpus.values() if it.is_proof and (why := _broken(it))]
     return (Finding(check=GPU, text=listed(texts)),) if texts else ()
 
 
 def doubts(baseline: Baseline, reading: HardwareReading) -> tuple[str, ...]:
-    """Return what makes the node degraded. NCCL may not use a link or a port, or may do without it."""
+    """Return a text for each problem that makes the node degraded but not unfit: a GPU fault without proof, or an
+    NVLink or port that was up before and is down now. NCCL may do without those."""
     gpus = reading.gpus.items()
     down = {it.name: sorted(link for link in it.links_down if (at, link) in baseline.links) for at, it in gpus}
     return (
@@ -105,7 +111,8 @@ def _broken(gpu: GpuReading) -> str:
 
 
 def warnings(reading: HardwareReading) -> Iterator[str]:
-    """Yield what users should know of a node that can still train."""
+    """Yield a text for each finding in `reading` that does not keep the node from training, such as a memory row that
+    waits to be remapped."""
     if reading.unknown:
         yield reading.unknown
     for gpu in reading.gpus.values():
@@ -116,7 +123,8 @@ def warnings(reading: HardwareReading) -> Iterator[str]:
 
 
 def held_memory(baseline: Baseline, reading: HardwareReading) -> dict[str, int]:
-    """Return by how many bytes the use has grown since before the first round, for each GPU on which that is much."""
+    """Return by GPU name how many more bytes are in use than before the first round, for each GPU on which that exceeds
+    MEMORY_SLACK of its memory."""
     gpus = ((it, baseline.memory[at]) for at, it in reading.gpus.items() if at in baseline.memory)
     more = ((it, (it.used_bytes or 0) - before) for it, before in gpus)
     return {it.name: size for it, size in more if size > MEMORY_SLACK * it.total_bytes}
@@ -125,8 +133,8 @@ def held_memory(baseline: Baseline, reading: HardwareReading) -> dict[str, int]:
 def events(
     baseline: Baseline, reading: HardwareReading, new_doubts: Iterable[str], how: RoundFailures
 ) -> tuple[str, bool]:
-    """Return what has happened to the hardware since the last reading, and whether it explains the failure of the
-    round. An event that may be harmless does not explain a failure that has another explanation."""
+    """Return a text about the Xids, ECC errors and lost links since the last reading, and whether they explain why the
+    round has failed. An event that may be harmless does not explain a failure that has another explanation in `how`."""
     xids = [(name, xid) for name, xid in dict.fromkeys(reading.xids) if xid not in SILENT_XIDS]
     unsure = {it.name for it in reading.gpus.values() if not it.is_proof}
     known = {**HARDWARE_XIDS, **LIKELY_XIDS}
@@ -158,5 +166,5 @@ def domain(reading: HardwareReading) -> str:
 
 
 def listed(texts: Iterable[str]) -> str:
-    """Return the first few texts in one line."""
+    """Join the first few `texts` with semicolons, and say how many more there are."""
     return "; ".join(first_few(list(texts), "like these"))

@@ -14,7 +14,8 @@ RANKS_APART = 1  # steps that another rank may finish after the one with the bug
 
 
 class Steps(Struct, frozen=True, kw_only=True):
-    """What the workers of this node have reached in the rounds so far."""
+    """The greatest step that this node's workers have reached, and how many rounds in a row have failed without passing
+    it. `--no-progress-restarts` limits that count."""
 
     greatest: int | None = None  # the greatest step; None: they have never reported one
     rounds: int = 0  # rounds in a row that broke because of a worker, without a greater step
@@ -23,7 +24,8 @@ class Steps(Struct, frozen=True, kw_only=True):
     has_stepped_aside: bool = False  # the script has begun again, so a new training may only repeat an earlier one
 
     def with_snapshot(self, training: str) -> Steps:
-        """Return the steps after a new snapshot. A training's first one is progress, as its steps begin at 0 again.
+        """Return the record after the workers have made a new snapshot of `training`. The first one of a training
+        resets the count of rounds without progress, because its steps begin at 0 again.
 
         A later one is progress unless the round then fails where the last one did. With an interval, each round saves
         a few more steps on its way to the same bug.
@@ -33,17 +35,25 @@ class Steps(Struct, frozen=True, kw_only=True):
         return replace(self.with_rescue(), saved=self.saved | {training})
 
     def with_rescue(self) -> Steps:
-        """Return the steps after a rescue that proves progress, unless the next round may begin again without it."""
+        """Return the record after a saved rescue, which proves progress and resets the count.
+
+        After the script has begun again without its rescue, it only sets `has_saved`, because the steps may be repeated
+        ones.
+        """
         return replace(self, has_saved=True) if self.has_stepped_aside else Steps(saved=self.saved)
 
     def after(self, round_: WorkerGroup, cause: Cause | None) -> Steps:
-        """Return the steps after a round that broke for this cause. Lost nodes, growth, operators and the network
-        neither count nor reset the count.
+        """Return the record after `round_` has broken for `cause`. A greater step resets the count of rounds without
+        progress, and a worker's failure or hang without one raises it. Lost nodes, growth, operators and the network do
+        neither.
 
         Rule "No progress": If workers fail or hang in several rounds in a row, and none reaches a greater step, the job
         ends.
         Why: More restarts would only repeat the failure.
         Checked in tests/node/unit/agent/diagnosis/test_hangs.py.
+
+        Example: the limit is 2, and round 1 fails at step 500. Rounds 2 and 3 resume, and fail at step 500 again. The
+        job ends with round 3.
         """
         if round_.step is not None and self._is_progress(round_.step):
             return replace(self, greatest=round_.step, rounds=0, has_saved=False)
@@ -51,7 +61,8 @@ class Steps(Struct, frozen=True, kw_only=True):
         return replace(self, rounds=self.rounds + counts, has_saved=False)
 
     def are_stuck(self, step: int | None, limit: int) -> bool:
-        """Return whether a round that breaks at `step` is the last one. `limit`: --no-progress-restarts; 0: none."""
+        """Return whether a failure at `step` would complete `limit` rounds in a row without progress, which ends the
+        job. `limit`: `--no-progress-restarts`; 0: none."""
         if not limit or step is None or self._is_progress(step):
             return False
         return self.rounds + 1 >= limit

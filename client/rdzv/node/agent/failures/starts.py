@@ -23,7 +23,8 @@ _FRAME = re.compile(r'File ".*", line \d+')
 
 
 class Starts(Struct, frozen=True, kw_only=True):
-    """How far the earlier workers of this node have got."""
+    """How far the earlier workers of this node have got. `is_at_start` compares a failure with it, to recognise a host
+    on which workers no longer start."""
 
     has_steps: bool = False
     sound_s: float | None = None  # the longest round without steps that has trained; None: there was none
@@ -31,7 +32,8 @@ class Starts(Struct, frozen=True, kw_only=True):
     survivors: frozenset[int] = frozenset()  # local ranks that have entered the present round without a start
 
     def after(self, group: WorkerGroup, verdict: RoundVerdict) -> Starts:
-        """Return the record with a round that is over."""
+        """Return the record updated with the finished round of `group`: whether it has made steps, how long it has
+        trained without any, and which exception has ended it."""
         if group.started_at is None or group.stop_at is None:
             return self
         ran_s = group.stop_at - group.started_at
@@ -45,7 +47,8 @@ class Starts(Struct, frozen=True, kw_only=True):
         return self
 
     def is_at_start(self, group: WorkerGroup, failure: Failure, *, could_not_start: bool) -> bool:
-        """Return whether this worker has failed by itself, at a point that earlier ones of the job have passed.
+        """Return whether `failure` is a worker's own error before its first step, at a point that earlier workers of
+        the job have passed. That hints at the host, and not at the script.
 
         `could_not_start`: the job knows that of this host, perhaps from an earlier launcher.
         """

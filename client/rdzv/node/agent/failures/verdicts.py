@@ -11,7 +11,8 @@ from rendezvousd.common.verdicts import HANG, Resume, RoundVerdict, error_of
 
 
 def before(agent: Agent, seat: Assignment) -> RoundVerdict:
-    """Return the verdict about the round before this one. Its `round` is 0 if there is none."""
+    """Return the daemon's verdict about the round just before that of `seat`, such as that it was a try during an
+    outage. If the node has none, return an empty one, whose `round` is 0."""
     return agent.remembered.verdict if agent.remembered.verdict.round == seat.round - 1 else RoundVerdict()
 
 
@@ -33,7 +34,8 @@ def count_last_round(agent: Agent, seat: Assignment, cause: Cause | None) -> Age
 
 
 def is_stuck(agent: Agent, step: int | None, failure: Failure | None = None) -> bool:
-    """Return whether this failure is the last one that --no-progress-restarts allows. None: the workers hang."""
+    """Return whether this `failure` at `step` is the last one that `--no-progress-restarts` allows; a `failure` of None
+    means a hang. One that the daemon may not charge, as in an outage or after a suspect rescue, never is."""
     group = agent.worker_group
     if group is not None and _may_be_free(agent, group, failure):
         return False
@@ -41,7 +43,8 @@ def is_stuck(agent: Agent, step: int | None, failure: Failure | None = None) -> 
 
 
 def is_repeated_try(agent: Agent) -> bool:
-    """Return whether the node's last round was a try of an outage, with the same error as the round before."""
+    """Return whether the node's last round was a try during an outage, and has failed with the same error as the round
+    before. The console does not print that error again."""
     group = agent.worker_group
     if group is None or agent.remembered.verdict.round != group.assignment.round:
         return False
@@ -55,7 +58,8 @@ def is_repeated_try(agent: Agent) -> bool:
 
 
 def is_announced(agent: Agent, seat: Assignment) -> bool:
-    """Return whether the line about the last try has all that is new about this seat."""
+    """Return whether the line for the round of `seat` can be left out of a log: it is one more try during an outage,
+    with the same ranks as the last one."""
     group = agent.worker_group
     if group is None or not is_repeated_try(agent) or before(agent, seat).resume is not Resume.USUAL:
         return False
@@ -73,7 +77,8 @@ def _may_be_free(agent: Agent, group: WorkerGroup, failure: Failure | None) -> b
 
 
 def _step_of(agent: Agent, step: int | None) -> int | None:
-    """A round that resumes just before the script's bug finishes no step. It has got as far as the one before."""
+    """Return the step that counts as reached in this round: `step`, or the step of the round before if the workers have
+    resumed from a rescue and then failed before they finished one."""
     group = agent.worker_group
     if step is None and group is not None and group.verdict.error and agent.rescue.resumed:
         return group.after_step

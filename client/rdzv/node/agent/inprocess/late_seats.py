@@ -25,12 +25,16 @@ GRACE_S = 2.0  # of a worker that sets up. It has nothing to save, and all may w
 
 
 def follow(agent: Agent, now: float) -> Step:
-    """Begin a set-up if a round runs without this node, or end one that is of no use.
+    """Start workers without a round while the others train (`--late-seats`). Stop them if an operator restarts the job,
+    or if they are not ready when the node gets a seat.
 
     Rule "Set up": A node without a seat starts its missing workers while a round runs. They get no rank. If the script
     asks for one before its loop, the node starts its workers inside of rounds from then on.
     Why: The others can train meanwhile, and a script that took a default for its rank would act as a second rank 0.
     Checked in tests/inprocess/unit/test_late_seats.py.
+
+    Example: a replacement node joins during round 4. Its workers import and build their model up to `rdzv.rounds()`.
+    Only then does the daemon break round 4 for it.
     """
     it, desired = agent.inprocess.set_up, agent.desired_state
     if not agent.config.late_seats or desired is None or agent.leaving_for_good:
@@ -51,18 +55,24 @@ def follow(agent: Agent, now: float) -> Step:
 
 
 def delays_seat(agent: Agent) -> bool:
-    """Return whether the node has a seat, and workers without a round must end before it can take it."""
+    """Return whether the node has a seat that it cannot take yet, because workers that it has started without a round
+    are not ready and must be stopped first."""
     has_seat = agent.desired_state is not None and isinstance(agent.desired_state.status, Assignment)
     return has_seat and bool(agent.inprocess.set_up.uid) and (agent.inprocess.set_up.is_stopping or agent.lacks_workers)
 
 
 def seated(agent: Agent) -> Agent:
-    """Return the agent whose workers belong to a round from now on."""
+    """Clear `set_up.uid` when the node takes a seat. Workers that were started without a round belong to that round
+    from now on."""
     return agent.with_inprocess(set_up=replace(agent.inprocess.set_up, uid=""))
 
 
 def apply(agent: Agent, fact: RoundFact) -> Step:
-    """Return the agent after a fact about the workers of the present set-up."""
+    """Apply a fact about workers that were started without a round.
+
+    If one fails, stop those that are not ready, and report the failure. If the script ends before its loop, turn
+    `--late-seats` off.
+    """
     if isinstance(fact, WorkersGone):
         agent = agent if delays_seat(agent) else gate.check_again(agent)
         return agent.with_inprocess(set_up=replace(agent.inprocess.set_up, uid="", is_stopping=False)), []
@@ -88,7 +98,8 @@ def apply(agent: Agent, fact: RoundFact) -> Step:
 
 
 def turn_off(agent: Agent, why: str) -> Step:
-    """Return the agent that starts workers only inside of rounds. `why`: what the script does before its loop."""
+    """Turn `--late-seats` off for this node, and warn once. It then starts workers only in rounds. `why`: what the
+    script does before `rdzv.rounds()` that needs a round."""
     if agent.inprocess.set_up.is_off:
         return agent, []
     return agent.with_inprocess(set_up=replace(agent.inprocess.set_up, is_off=True)), [
@@ -97,7 +108,7 @@ def turn_off(agent: Agent, why: str) -> Step:
 
 
 def _is_restarted(desired: DesiredState, since: int) -> bool:
-    """Return whether an operator has restarted the job's processes in the round with this number, or in a later one."""
+    """Return whether an operator's restart has broken the round with the number `since`, or a later one."""
     broken = desired.watermark.round - bool(desired.active_round_uid)
     return desired.cause is not None and desired.cause.kind == RESTART_REQUESTED and broken >= since
 
@@ -118,7 +129,8 @@ def _begin(agent: Agent, round_number: int) -> Step:
 
 
 def _stop(agent: Agent) -> Step:
-    """Stop the workers that have not reached the loop. The others wait on."""
+    """Order a short `Stop` for the workers without a round that have not reached `rdzv.rounds()`. Those that wait there
+    are kept."""
     if agent.inprocess.set_up.is_stopping:
         return agent, []
     kept, grace_s = survivors.waiting(agent), min(agent.config.stop_grace_s, GRACE_S)

@@ -12,7 +12,8 @@ from rendezvousd.common.model import LateSeat
 
 
 class HeldStop(Struct, frozen=True, kw_only=True):
-    """A stop that waits for workers to leave their round."""
+    """A `Stop` that is held back until the workers have left their round in `rdzv.rounds()`, so that they can survive
+    it."""
 
     order: Stop
     due_at: float  # then it waits no longer
@@ -22,6 +23,8 @@ class HeldStop(Struct, frozen=True, kw_only=True):
 
 
 class LateSetUp(Struct, frozen=True, kw_only=True):
+    """The workers that a node starts without a round under `--late-seats`, and how the last such start has ended."""
+
     number: int = 0  # counts the starts
     uid: str = ""  # stands for the round in the facts about these workers; empty: there are none
     round: int = 0  # that ran at the last start

@@ -38,7 +38,7 @@ from rdzv.node.agent.work import busy
 
 
 def waiting(agent: Agent) -> frozenset[int]:
-    """Return the local ranks that wait for the next round."""
+    """Return the local ranks whose processes have left their round, and wait in `rdzv.rounds()` for the next one."""
     return _in_phase(agent, LoopPhase.OUT)
 
 
@@ -64,7 +64,8 @@ def adapt(decided: Step, now: float) -> Step:
 
 
 def _spawn(agent: Agent, seat: Assignment) -> Step:
-    """Start the workers of a round, except those that wait for it."""
+    """Return the `Spawn` for `seat`. Workers that wait in `rdzv.rounds()` go on in it as its `survivors`, and only the
+    others are started."""
     kept = waiting(agent)
     ranks = range(seat.slots if agent.config.in_process else 0)
     loops = {rank: LoopPhase.OUT if rank in kept else LoopPhase.STARTS for rank in ranks}
@@ -73,7 +74,8 @@ def _spawn(agent: Agent, seat: Assignment) -> Step:
 
 
 def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> Step:
-    """Return the agent after a worker's message, or after the end of its socket."""
+    """Record a worker's new phase in `rdzv.rounds()`, or forget a worker whose socket has closed. A worker that enters
+    a round which is being stopped gets `LeaveRound`."""
     group, before = agent.worker_group, agent.inprocess.loops.get(fact.local_rank)
     if isinstance(fact, LinkClosed):
         if before in (None, LoopPhase.DONE):  # the second one stays, so that no node joins before its process has ended
@@ -94,13 +96,15 @@ def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> Step:
 
 
 def peer_finished(agent: Agent) -> list[Order]:
-    """Return the orders after a worker has succeeded. The others must not wait for a break if a collective fails."""
+    """Return a `PeerFinished` for the workers that are still in their round, after another one has exited with 0. If
+    their next collective fails, they must not wait for a new round."""
     others = _in_phase(agent, LoopPhase.IN)
     return [PeerFinished(others)] if others else []
 
 
 def _stop(agent: Agent, order: Stop, now: float) -> Step:
-    """Begin to stop a round. `keep`: workers may go on in the next one."""
+    """Begin the stop in `order`. If a round follows in which workers may go on, ask those in `rdzv.rounds()` to leave
+    this one, and hold the stop back meanwhile. Otherwise stop all workers now."""
     keep = order.next_round and agent.break_kind != RESTART_REQUESTED
     if agent.skips_grace or not (keep or agent.config.never_replaced):
         order = replace(order, grace_s=0.0) if agent.skips_grace else replace(order, after_s=echo_left_s(agent, now))
@@ -114,7 +118,10 @@ def _stop(agent: Agent, order: Stop, now: float) -> Step:
 
 
 def release_stop(agent: Agent, now: float) -> Step:
-    """Order the stop that was held back, once all workers have left the round or their time is over."""
+    """Order the stop that was held back, once all workers have left their round or `--inprocess-timeout` has passed.
+
+    Workers that are still in it are killed, unless they are busy and the job needs their state.
+    """
     held = agent.inprocess.held_stop
     if held is None or ((stuck := _in_phase(agent, LoopPhase.IN)) and now < held.due_at):
         return agent, []
@@ -138,7 +145,7 @@ def release_stop(agent: Agent, now: float) -> Step:
 
 
 def _hurry(agent: Agent, now: float) -> Step:
-    """End the grace of the present stop."""
+    """Return `KillNow`, and let a stop that is held back wait no longer for workers to leave their round."""
     if agent.inprocess.held_stop is not None:
         agent = agent.with_inprocess(
             held_stop=replace(agent.inprocess.held_stop, due_at=now, kill_at=now, is_final=True)
@@ -147,20 +154,23 @@ def _hurry(agent: Agent, now: float) -> Step:
 
 
 def due_at(agent: Agent) -> float | None:
-    """Return when workers must have left their round. None: no stop waits for them."""
+    """Return when a stop that is held back gives up on workers that have not left their round. None: no stop is held
+    back, or it waits for a busy worker."""
     held = agent.inprocess.held_stop
     return None if held is None or held.is_overdue or _awaits_first_look(agent, held) else held.due_at
 
 
 def last_stop(agent: Agent) -> Stop | None:
-    """Return how a launcher that exits ends the workers that wait for a round. None: there are none."""
+    """Return the `Stop` with which an exiting launcher ends the workers that wait for a round or were started without
+    one. None: there are none."""
     grace_s = 0.0 if agent.skips_grace else agent.config.stop_grace_s
     has_workers = waiting(agent) or agent.inprocess.set_up.uid
     return Stop(round_uid="", signal=int(signal.SIGTERM), grace_s=grace_s) if has_workers else None
 
 
 def _awaits_first_look(agent: Agent, held: HeldStop) -> bool:
-    """A launcher that was paused may reach the deadline before it has seen whether its workers are busy."""
+    """Return whether `held` must wait beyond its deadline, because the launcher has not yet checked whether its workers
+    are busy. That happens if the launcher itself was paused."""
     group = agent.worker_group
     is_unseen = group is not None and group.watched is not WatchReason.LEAVE
     return is_unseen and not held.is_final and busy.watch(agent) is WatchReason.LEAVE
@@ -173,7 +183,8 @@ def _stop_others(agent: Agent, order: Stop, now: float) -> Step:
 
 
 def _follow(agent: Agent, why: str) -> Agent:
-    """Leave the job after the loss of a worker that cannot be replaced."""
+    """Make the node leave the job for the reason `why` if its only worker has joined by `rdzv.join()`, and so cannot be
+    replaced. Any other node is unchanged."""
     if not agent.config.never_replaced or agent.leaving is not None:
         return agent
     return replace(agent, leaving=LeaveRequested(signal=0, reason=why))

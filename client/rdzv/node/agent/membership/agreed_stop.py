@@ -40,7 +40,8 @@ class Savable(Struct, frozen=True, kw_only=True):
 
 
 def signalled(node: M, number: int, now: float, savable: Savable) -> Decided[M] | None:
-    """Return the agent after a signal that begins or continues a drain. None: the signal has its usual meaning."""
+    """Begin or continue a drain if the signal `number` means one: it is in `--drain-signals`, or it is the first
+    SIGTERM during an agreed stop or under `--rescue`. None: it does not, and has its usual meaning."""
     group, is_term = node.worker_group, number == signal.SIGTERM
     saves = group is not None and group.stop_prepared and group.stop_at is None and not group.terminated
     continues = is_term and (saves or node.drain is not None)
@@ -62,12 +63,16 @@ def signalled(node: M, number: int, now: float, savable: Savable) -> Decided[M] 
 
 
 def echo_left_s(node: Member, now: float) -> float:
-    """Return how long a signal to the workers has to wait."""
+    """Return how long a signal to the workers must wait, until ECHO_S after this launcher's own last signal.
+
+    A scheduler may be sending the same signal to the workers, and they must not get it twice.
+    """
     return 0.0 if node.signalled_at is None else max(0.0, node.signalled_at + ECHO_S - now)
 
 
 def adopt_drain(node: M, now: float) -> Decided[M]:
-    """Report an operator's drain as this node's own, so that a daemon without memory learns it again."""
+    """Copy an operator's drain from the desired state into `node.drain`. The node then reports it as its own, so a
+    daemon without memory learns it again."""
     wanted = node.desired_state.drain if node.desired_state is not None else None
     if wanted is None:
         return node, []
@@ -97,12 +102,20 @@ def _with_drain(node: M, fact: DrainRequested, now: float) -> M:
 
 
 def promised(worker_group: WorkerGroup, fact: StopPromised) -> WorkerGroup:
-    """Return the worker group with what its workers have promised."""
+    """Store the workers' reply to `PrepareStop` as `promise`, for the next report: the call of should_stop() at which
+    they can stop, or why they cannot."""
     return replace(worker_group, promise=StopPromise(call=fact.call, refusal=fact.refusal))
 
 
 def take_part(node: M, savable: Savable) -> Decided[M]:
-    """Do the next step of the agreed stop that the daemon wants, if there is one."""
+    """Do this node's next step in the agreed stop that the daemon wants.
+
+    First ask the workers for a promise with `PrepareStop`. When the daemon has chosen the call, pass it on with
+    `StopAt`.
+
+    Example: this node promises call 41 of should_stop(), and another one call 42. The daemon chooses 42, and all
+    workers save and exit there.
+    """
     group, wanted = node.worker_group, node.desired_state.agreed_stop if node.desired_state is not None else None
     if group is None or wanted is None or node.away is not None or not node.is_current:
         return node, []
@@ -133,7 +146,8 @@ def take_part(node: M, savable: Savable) -> Decided[M]:
 
 
 def open_gate(node: M, now: float) -> Decided[M]:
-    """Let workers go on that have waited too long for the daemon's answer."""
+    """Order `OpenGate`, and withdraw the promise, if the workers have waited GATE_S for an agreed stop while no daemon
+    answers. They then train on."""
     at, group = gate_opens_at(node), node.worker_group
     if at is None or group is None or now < at:
         return node, []
@@ -141,14 +155,15 @@ def open_gate(node: M, now: float) -> Decided[M]:
 
 
 def gate_opens_at(node: Member) -> float | None:
-    """Return when workers go on without the daemon's answer. None: they do not wait for one."""
+    """Return when workers that wait for an agreed stop train on, which is GATE_S after the loss of the daemon. None:
+    they do not wait, or the daemon answers."""
     group = node.worker_group
     waits = group is not None and group.stop_prepared and not group.stop_call and not group.terminated
     return node.away.since + GATE_S if waits and node.away is not None else None
 
 
 def give_up(node: M, now: float) -> Decided[M]:
-    """Leave without an agreement after the grace."""
+    """Make a drained node leave without an agreed stop, once the grace of its drain and SLACK_S have passed."""
     at, fact = given_up_at(node), node.drain
     if at is None or fact is None or now < at:
         return node, []

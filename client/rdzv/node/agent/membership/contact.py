@@ -104,6 +104,8 @@ def accepts_end(node: Member, status: Ended | Removed) -> bool:
 
 
 def _greatest(watermark: JobWatermark, received: JobWatermark) -> JobWatermark:
+    """Merge two watermarks of one job into one with the latest round and the most restarts, so that a daemon without
+    memory cannot set them back. That of another job replaces the old one."""
     if received.job_uid and received.job_uid != watermark.job_uid:
         return received  # the node's job gave way to an older one, so the old values are void
     newer = received if received.round > watermark.round or not watermark.round else watermark

@@ -19,6 +19,11 @@ LAST_REPORT_S = 1.0
 
 
 def due_exit(node: Member, now: float, *, is_bad_host: bool) -> Exit | None:
+    """Return the `Exit` of a node without processes, with its code and last line.
+
+    None: it must stay. It exits when the job has ended or removed it, when it is refused or leaves, or when it has
+    waited too long for a store or a daemon. `is_bad_host`: the daemon suspects its host.
+    """
     over, trouble = node.final_status, node.trouble
     if isinstance(over, Removed):
         text = messages.removed(over) if node.drain is None or node.drain.by_daemon else messages.left(node.drain)
@@ -43,7 +48,7 @@ def due_exit(node: Member, now: float, *, is_bad_host: bool) -> Exit | None:
 
 
 def _give_up(node: Member, now: float) -> Exit:
-    """Return the Exit of a node that has waited long enough for a daemon that can serve it."""
+    """Return the `Exit` of a node that has waited in vain for a daemon, or for its daemon to store a change."""
     if node.succeeded:
         return _end_without_daemon(node, now)
     if node.unstored is not None:
@@ -55,12 +60,15 @@ def _give_up(node: Member, now: float) -> Exit:
 
 
 def _end_without_daemon(node: Member, now: float) -> Exit:
-    """Return the Exit of a node whose workers have succeeded.
+    """Return the `Exit` of a node whose workers have succeeded, when no daemon has confirmed the job's outcome.
 
     Rule "Known success": Without a daemon, a launcher exits with 0 only if it is the only member, or all members have
     reported their success to the first node, or under `--exit-barrier-timeout`.
     Why: Rank 0 may have died while it wrote the model, and one node's exit code can complete a scheduler's job.
     Checked in tests/node/unit/agent/membership/test_signs.py.
+
+    Example: the daemon is gone, and this node has succeeded while the other one has not reported so. This node exits
+    with RUN_AGAIN, and not with 0.
     """
     trouble = "" if node.unstored is None else node.unstored.text
     if not _knows_success(node) and node.config.exit_barrier_timeout_s is None:
@@ -81,8 +89,8 @@ def _knows_success(node: Member) -> bool:
 
 
 def gives_up_at(node: Member) -> float | None:
-    """Return when a node stops waiting for a daemon. None: it has a daemon that stores changes, or it has
-    processes."""
+    """Return when a node without processes exits because no daemon answers, or because its daemon stores nothing. None:
+    its daemon works, or it still has processes."""
     trouble = node.unstored or node.away
     if trouble is None or not node.no_processes:
         return None
@@ -97,8 +105,10 @@ def gives_up_at(node: Member) -> float | None:
 
 
 def success_wait_s(node: Member) -> float:
-    """Return how long a node that knows of the job's success waits for a daemon. If the daemon left with the node that
-    hosted it, and this node is the only one left, no other node depends on the outcome."""
+    """Return how long a node that knows of the job's success waits for a daemon to record it: SUCCESS_WAIT_S.
+
+    It is 0 if this node was the only member and the daemon has left for good with another node.
+    """
     assert node.worker_group is not None
     hosted = node.desired_state is not None and node.desired_state.hosted_by not in ("", node.config.node_name)
     return (

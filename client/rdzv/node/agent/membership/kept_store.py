@@ -8,7 +8,8 @@ from rdzv.node.agent.membership.state import Member
 
 
 def waits_until(node: Member) -> float | None:
-    """Return how long a node whose workers have ended must wait for a daemon. None: the store does not matter.
+    """Return until when a node whose workers have ended must wait for a daemon, so that the job's `rdzv.Store()` cannot
+    be taken over by a new run. None: a daemon serves it, or the job has no store that outlives a daemon.
 
     Rule "Recorded end": A daemon cannot distinguish launchers that have ended without it from a power cut, after which
     the same command continues the job with its store. So the launchers of such a job wait until no daemon would do
@@ -23,7 +24,8 @@ def waits_until(node: Member) -> float | None:
 
 
 def outlasts_wait(node: Member) -> bool:
-    """Return whether a new launcher can continue the job with its store after any wait."""
+    """Return whether the daemon's backend keeps the job's store without a time limit. No wait then keeps a new run of
+    the same command from continuing this job."""
     return _kept_s(node) == math.inf
 
 

@@ -25,7 +25,8 @@ UNANSWERED_MAX = 64
 
 
 class WorkerLease(Struct, frozen=True, kw_only=True):
-    """The lease of the workers of one round."""
+    """Until when the workers of one round may run without a further reply from a daemon, under
+    `--on-daemon-loss=stop`."""
 
     round_uid: str
     until: float = 0.0  # the end of the lease
@@ -34,23 +35,29 @@ class WorkerLease(Struct, frozen=True, kw_only=True):
 
     def renewed(self, round_uid: str, sent_at: float, lease_s: float) -> WorkerLease:
         """Return the lease after a reply to the heartbeat that was sent at `sent_at`. `round_uid` is the active round
-        in the reply; only its lease is extended."""
+        in the reply; only its lease is extended.
+
+        Example: with a lease of 20 s, a heartbeat that is sent at 100 and answered at 103 extends the lease until 120.
+        """
         until = sent_at + lease_s
         if round_uid != self.round_uid or until <= self.until:
             return self
         return replace(self, until=until, lease_s=lease_s)
 
     def term_at(self, grace_s: float) -> float:
-        """Return when the workers receive TERM. The round is over on this node from then on."""
+        """Return when the workers get SIGTERM: `grace_s` before the lease ends, or a quarter of the lease before if
+        that is shorter. Their round is over on this node from then on."""
         return self.until - min(grace_s, self.lease_s * NOTICE)
 
     def kill_at(self) -> float:
-        """Return when the normal stop kills. The watchdog kills at `until`."""
+        """Return when the launcher sends SIGKILL to the workers. That is just before `until`, when the watchdog would
+        kill all processes of the node."""
         return self.until - min(EARLY_S, self.lease_s * NOTICE / 2)
 
 
 class SentHeartbeats:
-    """The send times of the messages of one stream."""
+    """Remembers when each heartbeat of one stream was sent, because a lease counts from the sending of the one that a
+    reply answers."""
 
     def __init__(self) -> None:
         self._unanswered: deque[tuple[int, float]] = deque(maxlen=UNANSWERED_MAX)

@@ -15,8 +15,8 @@ from rendezvousd.common.model import WorkerGroupPhase
 
 
 def lease_ends_at(node: Member) -> float | None:
-    """Return when the agent needs the next LeaseEnds, by CLOCK_BOOTTIME: first to send TERM to the workers, then to
-    kill them. None: no worker has a lease, or the kill was ordered."""
+    """Return when the agent needs the next `LeaseEnds`, by CLOCK_BOOTTIME: first to send SIGTERM to the workers, and
+    then to kill them. None: no worker has a lease, or the kill was ordered."""
     lease, worker_group = node.worker_lease, node.worker_group
     if lease is None or worker_group is None or lease.kill_ordered:
         return None
@@ -24,14 +24,15 @@ def lease_ends_at(node: Member) -> float | None:
 
 
 def may_start(node: Member, now: float) -> bool:
-    """Return whether ordered workers may still start, after their preparation; `now` is by CLOCK_BOOTTIME. None start
-    shortly before the end of a lease, or after a stop has begun."""
+    """Return whether the launcher may still start the workers that it has prepared: no stop has begun, and their lease
+    is not about to end. `now` is by CLOCK_BOOTTIME."""
     worker_group, ends_at = node.worker_group, lease_ends_at(node)
     return worker_group is not None and worker_group.stop_at is None and (ends_at is None or now < ends_at)
 
 
 def lease_ends(node: Member, now: float) -> LeaseEnds:
-    """Return the fact that is due at `lease_ends_at`; `now` is by CLOCK_BOOTTIME."""
+    """Return the `LeaseEnds` to apply once `lease_ends_at` has passed, with how late it is and how much time is left
+    until SIGKILL. `now` is by CLOCK_BOOTTIME."""
     lease = node.worker_lease
     assert lease is not None
     late_s = now - lease.term_at(node.config.stop_grace_s)

@@ -61,7 +61,7 @@ def give_up_daemon(node: M, now: float) -> Decided[M]:
 
 
 def daemon_loss_timeout_s(node: Member) -> float | None:
-    """Return how long the processes of this node go on without a daemon. None: without a limit.
+    """Return how long this node goes on without a daemon before it leaves the job. None: without a limit.
 
     No collective ends a service. If its daemon can only be lost together with a member, its round is over by then.
     """
@@ -73,7 +73,8 @@ def daemon_loss_timeout_s(node: Member) -> float | None:
 
 
 def daemon_given_up_at(node: Member) -> float | None:
-    """Return when a node that once had a daemon, and has not succeeded, stops waiting for it. None: never."""
+    """Return when a node that has lost its daemon leaves the job. None: a daemon answers or never has, no limit is set,
+    or the node has succeeded or leaves anyway."""
     timeout_s = daemon_loss_timeout_s(node)
     if timeout_s is None or node.away is None or node.desired_state is None or node.leaving_for_good or node.succeeded:
         return None
@@ -99,7 +100,8 @@ def spare_until(node: Member) -> float | None:
 
 
 def give_up_barrier(node: M, now: float) -> Decided[M]:
-    """Leave the job `exit_barrier_timeout_s` after the success of this node. The daemon keeps the success."""
+    """Leave the job with success if this node's workers have succeeded, and the other nodes still run after
+    `--exit-barrier-timeout`. The daemon keeps that success."""
     at = barrier_until(node)
     if at is None or now < at:
         return node, []

@@ -9,11 +9,15 @@ from rdzv.node.agent.orders import LogLine, Topic
 
 
 def note(node: M, later_round: int) -> Decided[M]:
-    """Return the agent that knows that this round was sealed, and that its own one is over.
+    """Treat this node's round as over, so that its workers are stopped, if the arbiter shows that `later_round` was
+    sealed without it.
 
     Rule "Left out": A node without a daemon stops its workers if the arbiter shows a later round.
     Why: Otherwise both sides of a partition would write checkpoints.
     Checked in tests/daemon/sim/test_moving.py.
+
+    Example: a partition cuts this node of round 2 off from the daemon, but not from etcd. It reads round 3 there, and
+    stops its workers.
     """
     desired_state, group = node.desired_state, node.worker_group
     if desired_state is None or group is None or not node.is_current or later_round <= group.assignment.round:

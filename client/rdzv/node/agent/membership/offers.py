@@ -55,7 +55,8 @@ def _offerable(node: Member) -> str | None:
 
 
 def drop_hosted(node: M, now: float) -> Decided[M]:
-    """Drop the store of a round once the round is over for all nodes. Until then other nodes may use it."""
+    """Close the bootstrap store that this node has served for its round, once its own workers are gone and the round is
+    no longer active. Until then other nodes may use it."""
     worker_group = node.worker_group
     if not node.hosted or worker_group is None or not worker_group.terminated or node.is_current:
         return node, []
@@ -63,6 +64,10 @@ def drop_hosted(node: M, now: float) -> Decided[M]:
 
 
 def apply(node: M, fact: StoreOpened | StoreFailed | StoreLost, now: float) -> Decided[M]:
+    """Give the offer its port when its store has opened, or drop the offer if the store has failed.
+
+    The loss of the store of the running round ends that round, and a host that can serve no store leaves the job.
+    """
     offer = node.offer
     mine = offer is not None and fact.offer_id in (offer.offer_id, "")
     match fact:
@@ -89,7 +94,8 @@ def apply(node: M, fact: StoreOpened | StoreFailed | StoreLost, now: float) -> D
 
 
 def _without_store(node: M, text: str, now: float) -> Decided[M]:
-    """Try again at once after the first failure, and after STORE_RETRY_S from then on."""
+    """Drop the offer after its store has failed with the error `text`, and set when to open the next one: at once after
+    the first failure, which is printed, and after STORE_RETRY_S from then on."""
     before = node.trouble if node.trouble is not None and now < node.trouble.retry_at + TROUBLE_LASTS_S else None
     if before is None:
         trouble = StoreTrouble(since=now, retry_at=now, text=text)

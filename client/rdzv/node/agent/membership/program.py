@@ -16,13 +16,15 @@ def read(node: M, fact: ScriptRead) -> M:
 
 
 def is_compared(node: Member) -> bool:
-    """Return whether the daemon needs the script as it is now."""
+    """Return whether the launcher must read the script again, because the daemon compares its digest with those of the
+    other nodes: while this node offers itself, or when the daemon asks."""
     desired = node.desired_state
     return node.offer is not None or (desired is not None and desired.work.compares_scripts)
 
 
 def follow(node: M) -> Decided[M]:
-    """Keep what a new round says of the members' arguments, and start no workers of another script."""
+    """While a round starts, set `has_other_script` and warn if this node's script is none of those with which the
+    daemon has sealed the round. Also record whether all members of its role have the same command."""
     program, group = node.program, node.worker_group
     if program is None or group is None or group.phase is not WorkerGroupPhase.STARTING or group.has_other_script:
         return node, []

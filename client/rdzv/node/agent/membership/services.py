@@ -13,15 +13,16 @@ QUIET_S = 2.0  # a shorter wait is not printed
 
 
 def spawn_when_ready(node: M, group: WorkerGroup, now: float) -> Decided[M]:
-    """Start the workers of this group, or let `follow` start them later."""
+    """Store `group`, and order its `Spawn`. If the job's services are not ready, set `held_since` instead, so that
+    `follow` starts the workers later."""
     if _must_wait(node):
         return replace(node, worker_group=replace(group, held_since=now)), []
     return replace(node, worker_group=replace(group, spawned=True)), [Spawn(group.assignment)]
 
 
 def follow(node: M, now: float) -> Decided[M]:
-    """Start the workers that were held back, or report that --start-timeout has passed. The daemon's replies to
-    heartbeats bring this rule up again."""
+    """Start the workers that wait for the job's services once those are ready, or fail the group after
+    `--start-timeout`. It needs no timer, because each reply to a heartbeat runs it again."""
     group = node.worker_group
     if group is None or group.held_since is None or group.phase is not WorkerGroupPhase.STARTING:
         return node, []
@@ -38,7 +39,8 @@ def follow(node: M, now: float) -> Decided[M]:
 
 
 def wait_line(node: Member) -> list[Order]:
-    """Return the line about the wait, after a new desired state."""
+    """Return the console line that names the services for which this node's workers wait, as a list. Empty: they wait
+    for none."""
     group = node.worker_group
     awaited = _awaited(node)
     if not awaited or (group is not None and node.is_current and group.spawned):
@@ -47,7 +49,8 @@ def wait_line(node: Member) -> list[Order]:
 
 
 def _must_wait(node: Member) -> bool:
-    """A daemon that is still learning the round sends no seat, and knows nothing of its services."""
+    """Return whether a trainer's workers must wait for the job's services: one is not ready, or the last reply had no
+    seat. A daemon that is still learning the round sends no seat, and knows nothing of its services."""
     is_seated = node.desired_state is not None and isinstance(node.desired_state.status, Assignment)
     return node.config.has_services and not node.config.service and (not is_seated or bool(_awaited(node)))
 

@@ -30,7 +30,8 @@ LINGER_ASKS = 3  # the first node stays for so many intervals, to tell the other
 
 
 def received(node: M, desired: DesiredState, now: float) -> M:
-    """Return the agent after an answer of the leading daemon."""
+    """Count a reply of the daemon as a sign that the active round still runs, and keep the address at which the round's
+    first node can be asked later."""
     it, uid = node.signs, desired.active_round_uid
     if not uid or (uid != it.round_uid and not node.no_processes):
         return node
@@ -41,6 +42,8 @@ def received(node: M, desired: DesiredState, now: float) -> M:
 
 
 def apply(node: M, fact: SignFact, now: float, *, is_saving: bool) -> Decided[M]:
+    """Record the signs of life of the round that come without a daemon: a new step of the workers, a member's question,
+    or the first node's answer. Pause the workers if no sign has come for PAUSE_S, unless they save (`is_saving`)."""
     it, group = node.signs, node.worker_group
     if group is None or not fact.round_uid == it.round_uid == group.round_uid:
         return node, []
@@ -61,7 +64,8 @@ def apply(node: M, fact: SignFact, now: float, *, is_saving: bool) -> Decided[M]
 
 
 def answer(node: Member, round_uid: str) -> tuple[float | None, bool]:
-    """Return the fields of FirstNodeAnswered, for a member of this round that asks.
+    """Return what this node, the first of its round, replies to a member that has lost the daemon: since when all
+    members have asked, or None, and whether all have succeeded.
 
     A first node that has a daemon gives no sign, because the daemon could form a round with it.
     """
@@ -82,12 +86,15 @@ def _noted(node: M, all_asked_at: float | None, all_succeeded: bool, now: float)
 
 
 def _pause_if_due(node: M, group: WorkerGroup, now: float) -> Decided[M]:
-    """Pause the workers, which have just been seen outside of a save.
+    """Order `PauseWorkers` if no daemon answers, and there has been no sign for PAUSE_S that the round still runs.
 
     Rule "Pause": A launcher without a daemon pauses its workers after 45 s without a sign that their round runs. Signs
     are a finished step, and the first node's answer that all members have asked it in that time.
     Why: The daemon replaces a silent node after 60 s, and the old workers would write over the files of the new ones.
     Checked in tests/sim/world/one_round.py.
+
+    Example: a node loses its network, and its workers block in a collective. After 45 s it pauses them, so they can
+    write nothing when the daemon gives their ranks to another node.
     """
     it = node.signs
     if not _looks(node, group) or now < it.at + PAUSE_S:
@@ -97,7 +104,8 @@ def _pause_if_due(node: M, group: WorkerGroup, now: float) -> Decided[M]:
 
 
 def follow(node: M, now: float) -> Decided[M]:
-    """Look for signs while they are needed, and end a pause."""
+    """While no daemon answers, order `LookAtWorkers` and `AskFirstNode` at intervals, to learn whether the round still
+    runs. Let paused workers go on after a sign, or leave the job if none comes within the join timeout."""
     it, group = node.signs, node.worker_group
     if group is None or it.round_uid != group.round_uid:
         return node, []
@@ -117,7 +125,8 @@ def follow(node: M, now: float) -> Decided[M]:
 
 
 def due_at(node: Member) -> float | None:
-    """Return when `follow` has something to do."""
+    """Return when `follow` next looks at the workers, asks the round's first node, or gives up on paused workers. None:
+    it has nothing to do."""
     it, group = node.signs, node.worker_group
     if group is None or it.round_uid != group.round_uid or it.link is None:
         return None
@@ -163,12 +172,17 @@ def _end_pause(node: M, group: WorkerGroup, paused_at: float, now: float) -> Dec
 
 
 def kill(node: M, now: float, *, can_leave_round: bool) -> Decided[M] | None:
-    """Kill workers that must stop, and may have successors. None: they stop as usual.
+    """Order SIGKILL without a grace for workers that must stop, if they are paused or a later round has begun without
+    this node. None: they stop as usual. `can_leave_round`: they loop over `rdzv.rounds()`, so a later round only makes
+    them leave theirs.
 
     Rule "Seat given away": A node kills its workers without a chance to save if a later round has begun without it, or
     if their round ends on this node while they are paused.
     Why: A handler of SIGTERM, or a rescue, would save an old step over a newer one.
     Checked in tests/node/unit/agent/membership/test_signs.py.
+
+    Example: a node returns from a partition, and learns that round 3 trains without it. Its workers of round 2 get
+    SIGKILL, so they cannot save step 100 over step 400.
     """
     it, group = node.signs, node.worker_group
     if group is None or not group.spawned or group.terminated or it.round_uid != group.round_uid or it.is_killed:
@@ -191,8 +205,10 @@ def _is_replaced(node: Member, group: WorkerGroup) -> bool:
 
 
 def lingers_until(node: Member) -> float | None:
-    """Return when the other members no longer need this node, which knows that all have succeeded. None: it does not
-    know that."""
+    """Return until when a node that knows of all members' success must stay, so that the others can still ask it.
+
+    Only the first node has to wait. None: it does not know of that success.
+    """
     it, group = node.signs, node.worker_group
     if group is None or it.round_uid != group.round_uid or it.all_succeeded_at is None:
         return None

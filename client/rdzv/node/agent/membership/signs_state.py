@@ -9,6 +9,9 @@ from rendezvousd.common.paths import Paths
 
 
 class Signs(Struct, frozen=True, kw_only=True):
+    """What shows a node that its round still runs while no daemon answers, and whether its workers are paused for lack
+    of that."""
+
     round_uid: str = ""
     at: float = 0.0  # of the last sign that it runs
     link: Paths | None = None  # of its first node; None: its members cannot ask each other

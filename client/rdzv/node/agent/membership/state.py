@@ -77,12 +77,13 @@ class Member(Struct, frozen=True, kw_only=True):
 
     @property
     def leaving_for_good(self) -> bool:
-        """Return whether this launcher only has to clean up and exit."""
+        """Return whether this launcher takes no further seat: it leaves, the job has ended or removed it, or it was
+        refused."""
         return self.leaving is not None or self.final_status is not None or bool(self.refused)
 
     @property
     def no_processes(self) -> bool:
-        """Return whether no process of this node acts in any round."""
+        """Return whether the node has no workers in any round: it has had no seat, or its last group has terminated."""
         return self.worker_group is None or self.worker_group.terminated
 
     @property
@@ -99,7 +100,8 @@ class Member(Struct, frozen=True, kw_only=True):
 
     @property
     def is_current(self) -> bool:
-        """Return whether the worker group belongs to the active round."""
+        """Return whether this node's `worker_group` belongs to the round that the daemon's last reply names as
+        active."""
         return (
             self.worker_group is not None
             and self.desired_state is not None
@@ -108,8 +110,10 @@ class Member(Struct, frozen=True, kw_only=True):
 
     @property
     def break_kind(self) -> str:
-        """Return the kind of the cause for which the daemon has ended the round of the worker group. Empty: it has not,
-        or a later round has ended too."""
+        """Return why the daemon has ended the round of `worker_group`, as a kind of cause such as WORKER_FAILED.
+
+        Empty: that round is still active, or the known cause is about a later one.
+        """
         desired_state, worker_group = self.desired_state, self.worker_group
         if desired_state is None or worker_group is None or desired_state.cause is None or self.is_current:
             return ""
@@ -117,7 +121,8 @@ class Member(Struct, frozen=True, kw_only=True):
 
     @property
     def has_finished_peer(self) -> bool:
-        """Return whether a worker of this node's round has succeeded, here or with its whole node."""
+        """Return whether some worker of this node's round has already succeeded: one on this node, or all on another
+        node."""
         group, desired = self.worker_group, self.desired_state
         is_here = group is not None and group.finished and not group.stopped
         return is_here or (desired is not None and desired.work.has_finished_node)

@@ -47,14 +47,14 @@ def returned(agent: Agent) -> Returned:
 
 
 def _with_pauses(agent: Agent, desired: DesiredState) -> Agent:
-    """Return the agent with the pauses that its daemon knows. Call this before it has the new watermark."""
+    """Merge the long pauses that the daemon knows into the node's copy. Those of another job replace it."""
     is_other_job = agent.is_other_job(desired)
     pauses = desired.work.pauses if is_other_job else agent.remembered.pauses.merge(desired.work.pauses)
     return agent if pauses == agent.remembered.pauses else agent.with_remembered(pauses=pauses)
 
 
 def _with_checkpoints(agent: Agent, desired: DesiredState) -> Agent:
-    """Return the agent with the checkpoints that its daemon knows. Call this before it has the new watermark."""
+    """Merge the checkpoints that the daemon knows into the node's copy. Those of another job replace it."""
     known = desired.work.checkpoints
     is_other_job = agent.is_other_job(desired)
     merged = known if is_other_job else known.merge(agent.remembered.checkpoints)
@@ -62,7 +62,8 @@ def _with_checkpoints(agent: Agent, desired: DesiredState) -> Agent:
 
 
 def _with_verdict(agent: Agent, desired: DesiredState) -> Agent:
-    """Return the agent with the newest verdict of its job. A daemon that has just taken over may lack it."""
+    """Keep the newer of the daemon's verdict and the node's copy, because a daemon that has just taken over may have an
+    older one. The verdict of another job replaces the copy."""
     is_other_job = agent.is_other_job(desired)
     if is_other_job or desired.work.verdict.round > agent.remembered.verdict.round:
         return resumes.refuse_to_step_aside(agent.with_remembered(verdict=desired.work.verdict))

@@ -8,7 +8,10 @@ from rdzv.node.agent.state import Agent, Step
 
 
 def received(agent: Agent, desired: DesiredState) -> Step:
-    """Call this before the agent has the watermark of this desired state."""
+    """Keep the newest decisions of operators, so that the node can return them to a daemon without memory.
+
+    On joining a job, warn if an operator has removed this node from it, or has closed the job before it.
+    """
     decisions = desired.work.decisions
     is_other_job = agent.is_other_job(desired)
     if is_other_job or (

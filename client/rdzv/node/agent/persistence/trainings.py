@@ -10,11 +10,14 @@ from rendezvousd.common.trainings import remember
 
 
 def used(agent: Agent, trainings: Iterable[str]) -> Agent:
+    """Add paths at which workers keep rescues to `remembered.trainings`, so that the node reports them to the
+    daemon."""
     return agent.with_remembered(trainings=remember(agent.remembered.trainings, trainings))
 
 
 def received(agent: Agent, old: DesiredState | None, new: DesiredState) -> Agent:
-    """Return the agent with the daemon's list, so all nodes have one order. It keeps what the daemon has not got."""
+    """Replace the node's list of trainings with that of the reply `new`, so that all nodes have one order, and append
+    those that the daemon has not received yet. `old`: the reply before."""
     if new.work.trainings == agent.remembered.trainings:
         return agent
     # Otherwise the node would report again what has given way, and the list would never come to rest.

@@ -9,6 +9,8 @@ from rdzv.node.agent.state import Agent, Step
 
 
 def without_learned_imports(agent: Agent, _: float) -> Step:
+    """Turn learned imports off after a root cause that they may have produced, or on again if the same failure has also
+    come without them. Print each change."""
     old = agent.preload.learned_imports
     new = old.after_cause(agent.desired_state.cause if agent.desired_state is not None else None)
     if new == old or new.last is None or agent.remembered.late_round:
@@ -19,6 +21,7 @@ def without_learned_imports(agent: Agent, _: float) -> Step:
 
 
 def without_taken_files(agent: Agent, _: float) -> Step:
+    """Stop using files of `--compile-cache`, and warn, if a round with them has broken before its first step."""
     if agent.desired_state is None or agent.worker_group is None or agent.is_current:
         return agent, []  # the cause belongs to a round before this node's workers
     files = agent.preload.taken_files.after_cause(agent.desired_state.cause)
@@ -28,7 +31,8 @@ def without_taken_files(agent: Agent, _: float) -> Step:
 
 
 def without_forks(agent: Agent, late_round: int) -> Step:
-    """Return the agent that knows of a round in which a setting of the script came too late. 0: there was none.
+    """Record that a forked worker could not apply a setting of its script in round `late_round`, and warn the first
+    time. All later workers start as new processes. A `late_round` of 0 changes nothing.
 
     Rule "No late settings": A forked worker that cannot apply a setting of its script ends, without using a restart.
     From then on, all workers of the job start as new processes.

@@ -23,7 +23,7 @@ NOISE_S = 1.0
 
 
 class Reach(Struct, frozen=True, kw_only=True):
-    """How far the workers of one zygote have got."""
+    """The longest run time and the greatest step of the workers that one generation of the zygote has forked."""
 
     generation: int
     ran_s: float = 0.0
@@ -38,6 +38,9 @@ class Reach(Struct, frozen=True, kw_only=True):
 
 
 class LearnedImports(Struct, frozen=True, kw_only=True):
+    """Whether workers get the imports that the zygote has learned, and how far workers have got with and without
+    them."""
+
     earlier: Reach | None = None  # the furthest of all zygotes before the present one
     present: Reach | None = None
     suspect: str | None = None  # the failure because of which workers start without learned imports
@@ -58,12 +61,16 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         return replace(self, earlier=earlier, present=_further(new, present))
 
     def may_have_caused(self, fact: WorkerEnded) -> bool:
-        """Return whether the learned imports are suspected of this failure. Call it after `after_worker`.
+        """Return whether learned imports are suspected of this worker's failure: it had them, and has failed by itself
+        sooner than earlier workers got. Call this after `after_worker`.
 
         Rule "Fall back": If the root cause is a worker with learned imports that failed before it got as far as earlier
         ones, all nodes do without them, until the same failure comes again. This uses no restart.
         Why: An optimisation must not fail a job.
         Checked in tests/node/unit/agent/preload/test_learned_imports.py.
+
+        Example: round 1 reaches step 300 without learned imports, and round 2 raises at its start with them. Round 3
+        starts without them, and uses no restart.
         """
         if fact.life is None or not fact.life.generation or self.present is None or self.has_fallen_back:
             return False
@@ -72,7 +79,11 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         return fact.life.is_misfit or bool(is_own and is_new and self.present.is_behind(self.earlier))
 
     def after_cause(self, cause: Cause | None) -> LearnedImports:
-        """All nodes fall back together, or each would cost the job a round."""
+        """Return the state after the daemon has named the root cause of a round.
+
+        A final cause of the kind PRELOAD turns learned imports off, and the same failure without them turns them on
+        again. All nodes follow this one cause, or each would cost the job a round.
+        """
         if cause is None or (failure := cause.failure) is None:
             return self
         if not failure.text and self.last is not None and _identity(failure) == _identity(self.last):
@@ -90,8 +101,11 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         return replace(self, suspect=None, cleared=self.cleared | {symptom} if failure.text else self.cleared)
 
     def text_of(self, fact: WorkerEnded) -> str:
-        """Return the text of a failure. All nodes must be able to compare it, also if the launcher has not read the
-        worker's stderr."""
+        """Return the error text to report for a failed worker.
+
+        If the launcher has read none, and nodes must compare this failure with others, it is the exception that the
+        zygote has noted.
+        """
         is_compared = self.has_fallen_back or self.may_have_caused(fact)
         return fact.text or (fact.life.error if is_compared and fact.life is not None else "")
 
@@ -101,7 +115,8 @@ def _identity(failure: Failure) -> tuple[int, int, float]:
 
 
 def symptom_of(end: Failure | WorkerEnded, text: str) -> str:
-    """Return what two ends have in common if they are the same failure."""
+    """Return a key of the exit code, the signal and the words of the error `text`. Two failures with the same key count
+    as the same failure."""
     return " ".join((str(end.exit_code), str(end.signal), *error_words(text)))
 
 

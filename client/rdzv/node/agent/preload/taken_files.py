@@ -18,7 +18,8 @@ class TakenFiles(Struct, frozen=True, kw_only=True):
     is_off: bool = False  # they are removed before the next round, and the node takes no others
 
     def may_have_caused(self, fact: WorkerEnded, group: WorkerGroup) -> bool:
-        """Return whether the files are suspected of this failure.
+        """Return whether files from `--compile-cache` are suspected of this failure: no step has finished since the
+        node took them, and the worker has exited with an error or crashed.
 
         Rule "Without taken files": If a worker fails before the first step with files from the compile cache, each node
         of the round removes the files that no step has proven. This happens once, and uses no restart.
@@ -31,7 +32,8 @@ class TakenFiles(Struct, frozen=True, kw_only=True):
         return self.are_unproven and is_early and is_own
 
     def after_cause(self, cause: Cause | None) -> TakenFiles:
-        """Return the state after the root cause of this node's last round."""
+        """Return the state with `is_off` set if the node's last round has finished no step with the taken files, and
+        its final `cause` is a hang, a secondary failure or of the kind PRELOAD."""
         if not self.are_unproven or cause is None or not cause.final:
             return self
         failure = cause.failure

@@ -12,8 +12,9 @@ WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a ru
 
 
 def follow(agent: Agent, now: float) -> Step:
-    """Take back the offer of a new node that is about to be let in while its zygote learns. All other nodes would wait
-    for its imports, and they can train instead. The daemon's replies to heartbeats bring this rule up again.
+    """Set `warms_up`, which takes back the offer, if the daemon is about to break a running round for this new node
+    while its zygote still learns the script's imports. It needs no timer, because each reply to a heartbeat runs it
+    again.
 
     Rule "Warm up": A new node takes back its offer if a running round would be broken for it while its zygote learns,
     for a minute at most.

@@ -40,7 +40,8 @@ class _Wait(enum.Enum):
 
 
 def follow(agent: Agent, _: float) -> Step:
-    """End the rescue if its workers are stopped before it is over, as at the end of their lease."""
+    """Mark the rescue as over if the stop of its workers was ordered without waiting for it, as at the end of their
+    lease."""
     group, it = agent.worker_group, agent.rescue
     if group is None or (group.stop_at is None and not group.terminated):
         return agent, []
@@ -49,15 +50,21 @@ def follow(agent: Agent, _: float) -> Step:
 
 
 def keeps_lease(agent: Agent, desired: DesiredState) -> bool:
-    """Return whether this reply renews the lease of workers whose round has broken. The daemon seals no round before
-    their rescue is over, or a lease after the last heartbeat of their node."""
+    """Return whether the reply `desired` renews the workers' lease although their round has broken, because they are
+    still saving a rescue. That is safe: the daemon seals no round before the rescue is over, or before a lease has
+    passed since this node's last heartbeat."""
     group = agent.worker_group
     is_last = group is not None and group.round_uid == desired.watermark.round_uid
     return agent.rescue.goes_on and is_last and desired.work.can_rescue
 
 
 def before_stop(agent: Agent, now: float) -> Step:
-    """Do the next step of the rescue. Call this when the workers must stop, and stop them once it `is_over`."""
+    """Do the next step of the rescue for workers that must stop: ask them which step they hold, wait for the daemon to
+    name a writer, and order the write if it names this node. The caller stops them once `agent.rescue.is_over`.
+
+    Example: rank 3 on another node dies. This node's workers report step 120, the daemon names this node, and one
+    worker writes that step. Only then do they get SIGTERM.
+    """
     it, group = agent.rescue, agent.worker_group
     if it.is_over or group is None:
         return agent, []
@@ -81,7 +88,10 @@ def before_stop(agent: Agent, now: float) -> Step:
 
 
 def due_at(agent: Agent) -> float | None:
-    """Return when the present wait of the rescue ends. None: there is none, or another node has its limit."""
+    """Return when the rescue gives up its present wait: for the workers' answers, for a write, or for the daemon.
+
+    None: no rescue is under way, or another node writes and has the limit.
+    """
     it = agent.rescue
     if it.asked_at is None or it.is_over:
         return None
@@ -100,8 +110,11 @@ def due_at(agent: Agent) -> float | None:
 
 
 def frozen(agent: Agent) -> frozenset[int]:
-    """Return the local ranks that get no grace: their training thread waits for ever, or they belong to a probe, in
-    which no signal handler may write a checkpoint."""
+    """Return the local ranks that a stop kills without a grace.
+
+    Those that have answered `AskHolders` block for ever. In a probe it is all of them, because no signal handler may
+    write a checkpoint there.
+    """
     if (group := agent.worker_group) is not None and group.is_probe:
         return frozenset(range(group.assignment.slots)) - group.ended
     return agent.rescue.answered - (agent.worker_group.ended if agent.worker_group is not None else frozenset())
@@ -149,18 +162,20 @@ def _plan(agent: Agent) -> RescuePlan | None:
 
 
 def _is_left_out(agent: Agent) -> bool:
-    """Return whether a later round may train already."""
+    """Return whether it is too late for a rescue, because a later round may already train: the workers' lease has
+    expired, or the job has a later round."""
     group = agent.worker_group
     return group is None or group.lease_expired or agent.watermark.round > group.assignment.round
 
 
 def _without_rescue(agent: Agent, why: str) -> Step:
-    """`why`: empty if there is nothing to print."""
+    """End the rescue without a saved step, and report and print the reason `why`. An empty one prints nothing."""
     return _finish(_noted(agent, why), messages.not_rescued(why) if why else "")
 
 
 def _noted(agent: Agent, why: str) -> Agent:
-    """Return the agent that reports why it has rescued nothing, unless it has written."""
+    """Record `why` this node has rescued nothing, for its report. Nothing changes if `why` is empty, or if the node has
+    already tried a write."""
     it = agent.rescue
     if it.rescued.was_tried or not why:
         return agent
@@ -168,12 +183,13 @@ def _noted(agent: Agent, why: str) -> Agent:
 
 
 def _finish(agent: Agent, text: str, *, saved: bool = False) -> Step:
-    """Let the workers be stopped."""
+    """Set `rescue.is_over`, so that the workers may be stopped, and print `text` if there is one: as news if a step was
+    `saved`, and otherwise as a warning."""
     agent = replace(agent, rescue=replace(agent.rescue, is_over=True))
     return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
 
 
 def is_rescued(agent: Agent) -> bool:
-    """Return whether a node has saved the last step of the broken round of this worker group."""
+    """Return whether this node or another one has saved a rescue for the broken round of `agent.worker_group`."""
     plan, result = _plan(agent), agent.rescue.result
     return (plan is not None and plan.saved) or (result is not None and result.state is RescueState.SAVED)

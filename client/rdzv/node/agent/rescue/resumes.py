@@ -34,7 +34,8 @@ def follow_verdict(agent: Agent, verdict: RoundVerdict) -> Step:
 
 
 def refuse_to_step_aside(agent: Agent) -> Agent:
-    """A job that was started for a named rescue does not train without it."""
+    """Make the node leave with a usage error if the first round could not resume from `--rescue-from`. A job that was
+    started for a named rescue must not train without it."""
     verdict = agent.remembered.verdict
     is_named = agent.config.rescue_from or agent.config.rescue_from_bucket
     if not (is_named and verdict.round == 1 and verdict.why.startswith(STEPPING_ASIDE)):
@@ -44,7 +45,8 @@ def refuse_to_step_aside(agent: Agent) -> Agent:
 
 
 def _set_aside(agent: Agent, why: str, *, with_record: bool) -> tuple[Agent, list[Order]]:
-    """Take the rescues from which the last workers have resumed out of use. `with_record`: as in DropRescue."""
+    """Order `DropRescue` for each rescue from which the last workers have resumed, and warn that the job goes back to
+    its last checkpoint because of `why`. `with_record`: as in DropRescue."""
     if why.startswith(STEPPING_ASIDE):
         return _step_aside(agent, why)
     trainings = agent.rescue.resumed
@@ -56,7 +58,8 @@ def _set_aside(agent: Agent, why: str, *, with_record: bool) -> tuple[Agent, lis
 
 
 def _step_aside(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
-    """Take all trainings of the job out of use. A worker's alert has had the line; see rdzv.rescue.worker.contract."""
+    """Order `DropRescue` for good for all trainings of the job, because a worker has found that `--rescue` cannot
+    resume this script. The script then resumes by its own means. A worker's alert has already explained that."""
     trainings = agent.rescue.resumed.union(agent.remembered.trainings)
     trials = replace(agent.trials, saved=frozenset(), dropped=agent.trials.dropped | trainings)
     orders: list[Order] = [DropRescue(training, is_for_good=True) for training in sorted(trainings)]
@@ -65,7 +68,11 @@ def _step_aside(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
 
 
 def begin_round(agent: Agent) -> Agent:
-    """Return the agent for a new worker group. It still has the last one."""
+    """Reset `agent.rescue` for a new round.
+
+    Before that, count a rescue that the last round has saved as progress. Call this while `agent.worker_group` is still
+    that of the last round.
+    """
     aside = agent.rescue.set_aside
     agent = (
         worker_news.with_rescue(agent) if last_step.is_rescued(agent) and agent.trials.training and not aside else agent
@@ -75,20 +82,25 @@ def begin_round(agent: Agent) -> Agent:
 
 
 def has_ended_training(agent: Agent, *, is_done: bool) -> bool:
-    """Return whether the last step of the workers was the end of a training that has a rescue. No round repeats its
-    steps, so those of the next round belong to another one. `is_done`: as in WorkersGone."""
+    """Return whether the workers have completed a training under `--rescue` with their last step.
+
+    The next round then begins another training, so its lower steps are no loss. `is_done`: a worker has reported the
+    end of its training.
+    """
     return agent.rescue.is_between or (is_done and agent.rescue.has_advanced and not agent.rescue.was_interrupted)
 
 
 def sits_out(agent: Agent) -> bool:
-    """Return whether a round trains without this node, so its workers cannot bring their shards along."""
+    """Return whether a round is active in which this node has no seat. Its workers then cannot load the shards that it
+    holds, so it must send or write them."""
     desired = agent.desired_state
     is_later = desired is not None and bool(desired.active_round_uid) and not agent.is_current
     return desired is not None and is_later and not isinstance(desired.status, Assignment)
 
 
 def is_fault_of_script(cause: Cause | None) -> bool:
-    """Return whether this root cause is a worker that has ended by its own exception or exit code."""
+    """Return whether `cause` is a worker that has ended by its own exception or exit code, and not by a signal or
+    because of another worker."""
     failure = cause.failure if cause is not None and cause.kind == WORKER_FAILED else None
     if failure is None or failure.signal or failure.victim:
         return False

@@ -1,4 +1,4 @@
-"""What a node knows of the rescues of its workers. rdzv.node.agent.rescue.last_step changes it."""
+"""What a node knows of the rescues of its workers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rendezvousd.common.model import Rescue, Rescued, RescueState
 
 
 class Writing(Struct, frozen=True, kw_only=True):
-    """A worker of this node writes a rescue."""
+    """A rescue that one worker of this node is writing now, with the time at which it counts as stalled."""
 
     local_rank: int
     due_at: float  # it is given up if it makes no progress until then
@@ -19,7 +19,8 @@ class Writing(Struct, frozen=True, kw_only=True):
 
 
 class RoundRescue(Struct, frozen=True, kw_only=True):
-    """The rescue of the present worker group."""
+    """The state of `--rescue` in the node's present round: which workers can be rescued, which step each holds, and how
+    the write has ended."""
 
     armed: frozenset[int] = frozenset()  # local ranks that are in a training that can be rescued
     asked_at: float | None = None  # when they were asked what they hold
@@ -44,14 +45,16 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
 
     @property
     def busy(self) -> str:
-        """Return what the workers do for the rescue, for people. Empty: nothing, or they wait for another node."""
+        """Return a line about what the workers do for the rescue, so that the daemon waits for them. Empty: they do
+        nothing, or wait for another node."""
         if self.writing is not None:
             return self.writing.text
         return "workers finish their step for a rescue" if self.goes_on and self.armed - self.answered else ""
 
     @property
     def report(self) -> Rescue:
-        """Return what the daemon must know."""
+        """Return the `Rescue` for the node's report: whether its workers can be rescued, hold a step, write it, or have
+        ended the write. The daemon chooses the writer by it."""
         if self.result is not None:
             return self.result
         if self.writing is not None:  # also if it is given up: no other node may write until the worker has ended
@@ -64,7 +67,8 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
 
 
 class Trials(Struct, frozen=True, kw_only=True):
-    """The trainings of this node's workers in all rounds. Each one has a name, which its workers give."""
+    """The state of `--rescue` that lasts from round to round: which trainings of this node's workers have a rescue, and
+    whose rescue was set aside."""
 
     training: str = ""  # the last one that a worker was in
     has_shards: bool = False  # that one is sharded, and the launcher holds its snapshots

@@ -25,7 +25,8 @@ class Choice(enum.Enum):
 
 
 class StopSituation(Struct, frozen=True, kw_only=True):
-    """One node at one instant of a stop. Times are in seconds."""
+    """The input of `decide`: the deadline of a stop, and the measured times of a step, a copy and a write on this node.
+    Times are in seconds."""
 
     notice_s: float  # from the notice to the deadline
     waited_s: float  # since the notice
@@ -48,12 +49,13 @@ class StopSituation(Struct, frozen=True, kw_only=True):
 
     @property
     def rest_s(self) -> float:
-        """The time until the step under way is in the slots."""
+        """The seconds until the step under way is finished and copied into a snapshot."""
         return max(0.0, self.step_s - self.stepped_s) + self.copy_s
 
     @property
     def latest_s(self) -> float:
-        """The last moment after the notice at which workers can be held, so that a write still fits."""
+        """The latest time after the notice at which the workers can be stopped, so that the snapshot can still be
+        written before the deadline. Infinite: there is no snapshot, or its write fits in no case."""
         if not self.has_snapshot or self.write_s > self.notice_s:  # haste would gain nothing
             return math.inf
         latest_s = self.notice_s - MARGIN * self.write_s - self.end_s
@@ -71,12 +73,16 @@ class SavePlan(Struct, frozen=True, kw_only=True):
 
 
 def decide(now: StopSituation) -> SavePlan:
-    """Return what the node does at this instant. It always writes its newest snapshot once its workers have ended.
+    """Return whether a node with a deadline waits for the step under way, writes the snapshot that it has, or does
+    both. It always writes its newest snapshot once its workers have ended.
 
     Rule "Safe first": A stop waits for a step only while the snapshot at hand could still be written afterwards. It
     begins a further step only if that fits, or if that snapshot is safe and the deadline is only assumed.
     Why: A kill in the last step would lose all steps since the last background write.
     Checked in tests/daemon/sim/test_stop_plan.py.
+
+    Example: the notice is 30 s, a write takes 15 s, and the step needs 25 s more. The node ends its workers now, and
+    writes the snapshot that it has.
     """
     choice = _choose(now)
     is_worth_it = max(now.rest_s, now.settled_s) >= SOON_S
@@ -102,7 +108,8 @@ def _choose(now: StopSituation) -> Choice:
 
 
 def _patience_s(now: StopSituation) -> float:
-    """Return how long after the notice the workers may take to reach the agreed stop."""
+    """Return how many seconds after the notice of a stop the node waits for its workers to reach the agreed stop,
+    before it ends them and writes the snapshot that it has."""
     if not now.is_bare or (now.is_further_step and not now.is_safe):
         return now.latest_s
     if now.is_further_step:

@@ -26,6 +26,8 @@ _FAILING_WORDS = {
 
 
 def apply(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Step:
+    """Apply a worker's message under `--rescue`. One that says that the worker must not train on fails the group, and
+    any other updates the state of the rescue."""
     kind = _FAILING_WORDS.get(fact.word)
     if fact.word is RescueWord.UNFIT and fact.text.startswith(STEPPING_ASIDE) and agent.config.on_step_loss == "fail":
         kind = WENT_BACK
@@ -37,7 +39,8 @@ def apply(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Ste
 
 
 def _note(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
-    """Return the agent after a message of a worker of its present round."""
+    """Update `agent.rescue` and `agent.trials` with a worker's message that does not fail its round, and return the
+    lines to print."""
     if fact.word in (RescueWord.SHARDED, RescueWord.COPIED):
         return _of_shards(agent, fact.word), []
     if fact.word is RescueWord.UNFIT:
@@ -48,7 +51,10 @@ def _note(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
 
 
 def used(agent: Agent, fact: TrainingUsed) -> Agent:
-    """Return the agent that knows whether this training reports its resume."""
+    """Add the training of `fact` to `trials.announced` if its worker will itself report a resume from it.
+
+    For other trainings, the node assumes a resume whenever a rescue exists.
+    """
     announced = agent.trials.announced | {fact.training} if fact.is_read_next else agent.trials.announced
     return replace(agent, trials=replace(agent.trials, announced=announced))
 
@@ -85,7 +91,8 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
 
 
 def _of_shards(agent: Agent, word: RescueWord) -> Agent:
-    """Return the agent after SHARDED or COPIED."""
+    """Record that the training copies its shards in each step (SHARDED), or that all ranks have a new snapshot of it
+    (COPIED), which counts as progress."""
     if word is RescueWord.SHARDED:
         return replace(agent, trials=replace(agent.trials, has_shards=True))
     it = replace(agent.rescue, rescued=Rescued(why_not=HAS_SNAPSHOTS, was_tried=True))
@@ -98,7 +105,10 @@ def _steps_with_snapshot(agent: Agent) -> Steps:
 
 
 def forget(agent: Agent, local_rank: int) -> Agent:
-    """Return the agent without this worker, which has ended or left its training. Another one takes its write over."""
+    """Remove a worker that has ended or left its training from those that can be rescued, with the step that it held.
+
+    If it was writing the rescue, another worker can take that over.
+    """
     it = agent.rescue
     steps = {rank: step for rank, step in it.steps.items() if rank != local_rank}
     writing = None if it.writing is not None and it.writing.local_rank == local_rank else it.writing
@@ -120,7 +130,11 @@ def _writes(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Ord
 
 
 def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
-    """Before a stop, the worker has written by itself: for an agreed stop, or at the end of a training."""
+    """Record that a worker's write has succeeded or failed, and print its text.
+
+    It was either ordered by `WriteRescue`, or the worker has written by itself, for an agreed stop or at the end of a
+    training.
+    """
     saved = fact.word is RescueWord.SAVED
     state = RescueState.SAVED if saved else RescueState.FAILED
     result = Rescue(state=state, text=fact.text, is_local=not saved and not fact.number)
@@ -139,8 +153,11 @@ def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
 
 
 def with_rescue(agent: Agent) -> Agent:
-    """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again. After a drop
-    it does not: the job may have repeated the same steps."""
+    """Record that the present training has a rescue, and count that as progress for `--no-progress-restarts`.
+
+    It does not count if an earlier rescue of this training was set aside, because the job may have repeated the same
+    steps.
+    """
     steps = (
         agent.failures.steps if agent.trials.training in agent.trials.dropped else agent.failures.steps.with_rescue()
     )

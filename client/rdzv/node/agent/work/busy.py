@@ -14,7 +14,8 @@ from rendezvousd.common.model import WorkerGroupPhase
 
 
 def watch(agent: Agent) -> WatchReason | None:
-    """Return what the launcher must look at the workers for. None: for nothing."""
+    """Return why the launcher must now check which workers are busy: the daemon asks, a planned stop is about to come,
+    or they must leave their round. None: it need not."""
     group, desired = agent.worker_group, agent.desired_state
     if not agent.config.watches_work or group is None or desired is None or agent.leaving_for_good:
         return None
@@ -34,7 +35,8 @@ def seen(worker_group: WorkerGroup, fact: WorkersSeen) -> WorkerGroup:
 
 
 def follow(agent: Agent, now: float) -> Step:
-    """Forget what was seen for another purpose, time the wait for phases, and print that the job went back."""
+    """Discard the list of busy workers if the reason for that check has changed. Set `phases_since` while a planned
+    stop waits for the end of the workers' phases."""
     group, wanted = agent.worker_group, watch(agent)
     if group is not None and group.watched not in (None, wanted):
         agent = replace(agent, worker_group=replace(group, watched=None, busy=(), saves=False))
@@ -44,8 +46,10 @@ def follow(agent: Agent, now: float) -> Step:
 
 
 def phases_due_at(agent: Agent) -> float | None:
-    """Return until when a stop waits for the end of a phase that began just before the round broke. None: it does not.
-    The phase may need workers that are gone, so it gets only half of the grace."""
+    """Return until when a planned stop waits for workers that are in a `rdzv.phase()`, such as a save.
+
+    None: it does not wait. The phase may need workers that are gone, so it gets only half of the grace.
+    """
     group = agent.worker_group
     if agent.work.phases_since is None or group is None or (group.watched is not None and not group.busy):
         return None
@@ -53,7 +57,9 @@ def phases_due_at(agent: Agent) -> float | None:
 
 
 def spares_busy_workers(agent: Agent) -> bool:
-    """Return whether workers that have not left their round in time are waited for, instead of killed."""
+    """Return whether a stop goes on waiting for busy workers that have not left their round in time, instead of killing
+    them. It does if no other worker holds the training state, or if the round was ended on purpose, and never after a
+    hang."""
     group, desired = agent.worker_group, agent.desired_state
     if group is None or watch(agent) is not WatchReason.LEAVE or not group.busy or agent.break_kind == WORKER_HUNG:
         return False

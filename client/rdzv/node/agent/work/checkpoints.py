@@ -26,6 +26,10 @@ from rendezvousd.common.vitals import RESUME_FAILED, SAVE_FAILED
 
 
 def apply(agent: Agent, fact: SavesSeen | CheckpointsSeen | OverwriteRefused, now: float) -> Agent:
+    """Record what the launcher has seen of the script's checkpoints and saves.
+
+    A worker that would overwrite a checkpoint without having resumed fails the group, and ends the job.
+    """
     if isinstance(fact, CheckpointsSeen):
         return agent.with_remembered(checkpoints=agent.remembered.checkpoints.merge(fact.checkpoints))
     group = agent.worker_group
@@ -42,7 +46,10 @@ def apply(agent: Agent, fact: SavesSeen | CheckpointsSeen | OverwriteRefused, no
 
 
 def follow(agent: Agent, _: float) -> Step:
-    """Remember what has ended the training, and print that a change waits for a save."""
+    """Remember in `ended_by` why the last round with steps broke, for the last line of a job whose resume then fails.
+
+    Print once that the daemon delays a change until the next checkpoint.
+    """
     desired, group = agent.desired_state, agent.worker_group
     if desired is None or group is None:
         return agent, []
@@ -60,13 +67,15 @@ def follow(agent: Agent, _: float) -> Step:
 
 
 def is_asked(agent: Agent) -> bool:
-    """Return whether a change of the running round may wait for the next save."""
+    """Return whether the daemon plans to end the running round, for a resize or a drain, and so needs to know how much
+    work is unsaved."""
     desired = agent.desired_state
     return desired is not None and agent.is_current and (desired.work.asks or desired.agreed_stop is not None)
 
 
 def with_limits(agent: Agent, unsaved: Unsaved, now: float) -> Unsaved:
-    """Return what the workers would lose, with the time that this node has for a stop."""
+    """Return `unsaved` with this node's time limits: its grace for a stop, the time left of a drain's notice, and
+    whether a SIGTERM leaves no time to wait for the next checkpoint."""
     config, drain = agent.config, agent.drain
     notice_s = math.inf if drain is None else drain.notice_s - (now - (agent.drain_until - drain.grace_s))
     return replace(
@@ -79,7 +88,8 @@ def with_limits(agent: Agent, unsaved: Unsaved, now: float) -> Unsaved:
 
 
 def save_s(agent: Agent, group: WorkerGroup, waited_s: float) -> float:
-    """Return how long the stop of these workers waits for a save. `waited_s`: the used part of their grace.
+    """Return how long the stop of `group` may wait for a worker that is writing a checkpoint. `waited_s`: the part of
+    the grace that is already used.
 
     Rule "Finish the save": A stop waits for a healthy worker whose save moves, within `--shutdown-timeout`. This holds
     also if another worker hangs. A second signal ends the wait.
@@ -92,12 +102,16 @@ def save_s(agent: Agent, group: WorkerGroup, waited_s: float) -> float:
 
 
 def is_guarded(agent: Agent, seat: Assignment) -> bool:
-    """Return whether the workers of this seat may change the job's checkpoints only after a resume.
+    """Return whether the workers of `seat` must show that they have resumed before they may replace or delete a
+    checkpoint of the job.
 
     Rule "No overwrite": If a job has a fixed size and `--max-restarts=0`, a later round may replace or delete its
     checkpoints only if a rank has opened one, or if the count of an optimizer has gone on. Otherwise the job ends.
     Why: torchrun would have ended the job, so its script need not resume by itself.
     Checked in tests/node/unit/agent/work/test_checkpoints.py.
+
+    Example: a node is lost, and round 2 starts a script that loads nothing. Its first save would replace last.pt of
+    step 9,000 with step 100, so the job ends instead.
     """
     config, steered = agent.config, agent.remembered.decisions.steered
     is_fixed = config.min_nodes == config.max_nodes if steered is None else steered.min_nodes == steered.max_nodes
@@ -108,13 +122,15 @@ def is_guarded(agent: Agent, seat: Assignment) -> bool:
 
 
 def has_gone_on(agent: Agent, began: int) -> bool:
-    """Return whether an optimizer that has begun its round with this count has the state of the newest checkpoint."""
+    """Return whether the script has resumed, judged by `began`: the step count of its optimizer at the start of the
+    round. That count must be above 0, and at most one behind the newest checkpoint."""
     newest = agent.remembered.checkpoints.newest
     return began > 0 and (newest is None or newest.step is None or began >= newest.step - 1)
 
 
 def cannot_resume(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> bool:
-    """Return whether this failure ends the job.
+    """Return whether this worker's failure ends the job, because it could not load a torn or refused checkpoint, with
+    the same error as in the rounds before.
 
     Rule "Failed resume": If the same load fails in `--no-progress-restarts` rounds in a row before any step, and no
     wait can cure its error, the job ends.
@@ -130,7 +146,8 @@ def cannot_resume(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> bool:
 
 
 def explanations(agent: Agent) -> list[str]:
-    """Return what the last line of a failed job adds about its checkpoints."""
+    """Return the texts that the last line of a failed job adds: why its resume has failed, what had ended the training
+    before that, and which save has failed."""
     last = agent.watermark.round
     saves = [
         it.text

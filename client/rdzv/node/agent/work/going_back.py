@@ -16,7 +16,10 @@ REPEATED_STEPS = 1  # workers may be a step apart when their round breaks
 
 
 def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: float) -> WorkerGroup:
-    """Return the worker group whose first step is known."""
+    """Compare the step at which a worker has resumed with the one that the job had reached.
+
+    If more steps are lost than a restart may repeat, set `went_back`, and fail the group under `--on-step-loss=fail`.
+    """
     worker_group = replace(worker_group, has_begun=True)
     before = worker_group.after_step
     repeated = REPEATED_STEPS + agent.trials.has_shards  # the copy of the last step may not have ended
@@ -32,8 +35,10 @@ def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: floa
 
 
 def step_before(agent: Agent, seat: Assignment) -> int | None:
-    """Return the last step of the last round that has made steps. None: it is not known, or it was the end of a
-    training under --rescue."""
+    """Return the step that the job had reached before the round of `seat`, by this node's record or the daemon's.
+
+    None: it is unknown, or it was the end of a training under `--rescue`.
+    """
     known = (agent.work.reached_step, agent.desired_state.work.reached if agent.desired_state is not None else None)
     last = max((it for it in known if it is not None and it[0] < seat.round), default=None)
     ended = (agent.work.ended_round, agent.desired_state.work.ended_round if agent.desired_state is not None else 0)

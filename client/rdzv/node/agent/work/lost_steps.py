@@ -10,7 +10,8 @@ from rdzv.node.agent.work.going_back import REPEATED_STEPS
 
 
 class OptimizerCount(Struct, frozen=True, kw_only=True):
-    """The own count of one optimizer of a worker in one round."""
+    """The step count that one optimizer of a worker keeps in its own state, at the beginning of a round and at its
+    latest update."""
 
     digest: int  # of its class and the shapes of its parameters
     began: int  # before the round
@@ -20,7 +21,8 @@ class OptimizerCount(Struct, frozen=True, kw_only=True):
 def alert(
     number: int, before: Sequence[OptimizerCount], after: Sequence[OptimizerCount], saved_step: int | None = None
 ) -> str:
-    """Return the line about round `number`. Empty: it has resumed as well as it could, or the optimizers cannot be
+    """Return an alert if the optimizers of round `number` have begun at a lower count (`after`) than those of the round
+    before had reached (`before`). Empty: the round has resumed as well as it could, or the optimizers cannot be
     matched. `saved_step`: of the job's newest checkpoint; None: it has none, or the step is unknown.
 
     A script may save only some of its optimizers, so the one that has kept the most counts.

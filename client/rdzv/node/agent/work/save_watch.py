@@ -22,7 +22,7 @@ CALLS_MAX = 64  # whose ends may have been lost
 
 
 class News(Struct, frozen=True, kw_only=True):
-    """One line from a worker; see rdzv.page.saves.
+    """One message from a worker about a call that saves or loads a checkpoint; see rdzv.page.saves.
 
     A save sends `begin`, and then `end`, `failed` or `cancel`. `step` is the first step after one. A load before the
     first step sends `loaded` or `unloadable`. A guard sends `opened` and `replaces`.
@@ -42,12 +42,12 @@ class News(Struct, frozen=True, kw_only=True):
 
     @property
     def pid(self) -> str:
-        """Return the process that makes this call, as it sees itself."""
+        """Return the id of the process that makes this call, as seen in its own PID namespace."""
         return self.call.partition(".")[0]
 
 
 class Save(Struct, frozen=True, kw_only=True):
-    """The files that a worker has written after one step."""
+    """One checkpoint of a worker: all files that it has written between two steps."""
 
     mark: int
     step: int  # as in News
@@ -56,7 +56,8 @@ class Save(Struct, frozen=True, kw_only=True):
 
 
 class SaveWatch:
-    """Follows one worker in one round. Instants are seconds of any monotonic clock."""
+    """Groups one worker's calls into saves, and knows whether the worker is in the middle of one. It lasts for one
+    round. Instants are seconds of any monotonic clock."""
 
     def __init__(self) -> None:
         self.calls: dict[str, News] = {}  # that have begun
@@ -67,7 +68,8 @@ class SaveWatch:
         self._bytes = 0
 
     def add(self, news: News, now: float) -> None:
-        """Note the beginning or the end of a call."""
+        """Record that a call which writes a checkpoint has begun or ended. A call that has succeeded adds its file to
+        the `current` save."""
         if news.kind == "begin":
             if len(self.calls) >= CALLS_MAX:
                 del self.calls[next(iter(self.calls))]
@@ -83,12 +85,16 @@ class SaveWatch:
             self._moved_at = now
 
     def forget(self, calls: Iterable[News]) -> None:
-        """Drop calls whose end will never come."""
+        """Remove `calls` from those that are open, because their end will never be reported, as after the death of
+        their process."""
         for call in calls:
             self.calls.pop(call.call, None)
 
     def update(self, now: float, *, mark: int, written_bytes: int, waits_for_disk: bool, is_alive: bool) -> None:
-        """Note what the worker has done. Read `mark` before the news, so that no call before that step is missing."""
+        """Note whether the worker still writes, and close the `current` save after its next step, a pause or its death.
+
+        `mark` grows with its steps; read it before the news, so that no call before that step is missing.
+        """
         if waits_for_disk or abs(written_bytes - self._bytes) >= (1 if self.calls else PAUSE_BYTES):
             self._moved_at = now
         self._bytes = written_bytes
@@ -101,7 +107,8 @@ class SaveWatch:
             self._close()
 
     def inspected(self, save: Save, now: float, *, is_unfinished: bool) -> None:
-        """Note what the files of this save are, unless it has changed since."""
+        """Record whether the launcher has found the files of `save` incomplete, as with a temporary name. The result is
+        ignored if the save has got another file since."""
         if save is self.current:
             if self.is_unfinished and not is_unfinished:
                 self._moved_at = max(self._moved_at, now)  # the script may now delete older checkpoints
@@ -112,13 +119,15 @@ class SaveWatch:
         return bool(self.calls or self.over) or self.current is not None
 
     def is_saving(self, now: float) -> bool:
-        """Return whether a stop would tear a save that can still finish."""
+        """Return whether the worker is in a save that has written something lately, so that a stop now would leave an
+        incomplete checkpoint."""
         if any(not call.is_sharded for call in self.calls.values()):
             return now < self._moved_at + WRITE_STILL_S
         return (bool(self.calls) or self.current is not None) and now < self._moved_at + STILL_S
 
     def delays_step(self, now: float) -> bool:
-        """Return whether the training thread is in a save, even one that does not move."""
+        """Return whether a save keeps the worker from its next step. That includes a save that writes nothing at
+        present, but no asynchronous one."""
         return any(not call.is_async for call in self.calls.values()) or (not self.calls and self.is_saving(now))
 
     def _close(self) -> None:

@@ -116,7 +116,7 @@ def test_notifier_alone_reports_the_end_of_a_preempted_job(is_notifier):
     end = only(sim.gone(), Exit)
     hosts = Hosts(notifier_uid=sim.agent.config.node_uid if is_notifier else "other", has_others=True)
     agent = replace(sim.agent, desired_state=replace(sim.agent.desired_state, work=JobWork(hosts=hosts)))
-    wanted = events.Event(events.END, (end.text,), exit_code=143) if is_notifier else None
+    wanted = events.HookEvent(events.END, (end.text,), exit_code=143) if is_notifier else None
     assert events.of_exit(agent, end) == wanted
 
 

@@ -11,22 +11,23 @@ AGAIN_S = 3.0  # before a failed attempt is repeated
 
 
 def tried(agent: Agent, fact: PeerTried) -> Agent:
-    """Return the agent with the result of an attempt."""
-    reached = {**agent.diagnosis.reached, fact.offer_id: fact.reached}
-    return agent.with_diagnosis(reached=reached, reaching=agent.diagnosis.reaching - {fact.offer_id})
+    """Record in `reached` whether this node could connect to a peer's offered store, for the next report."""
+    reached = {**agent.failures.reached, fact.offer_id: fact.reached}
+    return agent.with_failures(reached=reached, reaching=agent.failures.reaching - {fact.offer_id})
 
 
 def check(agent: Agent, now: float) -> Step:
-    """Connect to each peer that the daemon lists, until it is reached. Forget the others."""
+    """Order `ReachPeer` for each offered store that the daemon asks this node to test, again and again until it is
+    reached. Forget the results for stores that the daemon no longer lists."""
     state, uid = agent.desired_state, agent.config.node_uid
     listed = state.peers if state is not None and uid in state.checkers else ()
-    if not listed and not agent.diagnosis.reached:
+    if not listed and not agent.failures.reached:
         return agent, []
     peers = {it.offer_id: it for it in listed if not it.offer_id.startswith(f"{uid}-")}
-    reached = {offer_id: it for offer_id, it in agent.diagnosis.reached.items() if offer_id in peers}
-    due = [offer_id for offer_id in peers if not reached.get(offer_id) and offer_id not in agent.diagnosis.reaching]
+    reached = {offer_id: it for offer_id, it in agent.failures.reached.items() if offer_id in peers}
+    due = [offer_id for offer_id in peers if not reached.get(offer_id) and offer_id not in agent.failures.reaching]
     orders: list[Order] = [_order(state, peers[it], AGAIN_S if it in reached else 0.0) for it in due if state]
-    return agent.with_diagnosis(reached=reached, reaching=agent.diagnosis.reaching.union(due)), orders
+    return agent.with_failures(reached=reached, reaching=agent.failures.reaching.union(due)), orders
 
 
 def _order(state: DesiredState, offer: Offer, after_s: float) -> ReachPeer:
