@@ -100,7 +100,8 @@ def test_a_suspect_prints_why_it_has_no_seat_and_not_its_error_again():
     node = LoggedNode().running()
     node.waits(1, WaitReason.GATHERING, STOPPING)
     node.gone()
-    hosts = Hosts(bad=(BadHost(node_name="b", machine="b", evidence=BREAKS, reason=""),))
+    reason, repeated = ALERT.text.partition(": ")[2], len(ALERT.text) - len(SUSPICION)
+    hosts = Hosts(bad=(BadHost(node_name="b", machine="b", evidence=BREAKS, reason=reason, fault_chars=repeated),))
     node.waits(90, WaitReason.SPARE, FULL.format("5 s", "a, c"), hosts=hosts, alerts=(ALERT,))
     assert node.log()[1:] == ["waiting: this node is a spare, because its host may be bad", f"warning: {SUSPICION}"]
 

@@ -94,7 +94,7 @@ def test_fall_back_uses_no_restart():
     a.fail(sim.now, failure(kind=PRELOAD))
     sim.report(a)
     assert sim.round.final
-    assert (sim.job.ending, sim.job.watermark.restarts_used, len(sim.job.hosts.faults)) == (None, 0, 0)
+    assert (sim.job.ending, sim.job.watermark.restarts_used, len(sim.job.failures.hosts.faults)) == (None, 0, 0)
 
 
 @pytest.mark.parametrize("then", ["it has learned", "the round breaks", "it takes too long"])
