@@ -31,10 +31,10 @@ from rdzv.node.launcher import draining
 from rdzv.node.launcher.commands import WorkerCommands
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
-from rdzv.node.launcher.parts import Parts
+from rdzv.node.launcher.parts import LauncherParts
 from rdzv.node.launcher.report.reporter import ReportWriter
 from rdzv.node.launcher.script_watch import OFFER_S
-from rdzv.node.launcher.signals import Signals
+from rdzv.node.launcher.signals import LauncherSignals
 from rdzv.node.launcher.watch.set_up import watch_set_up
 from rdzv.node.launcher.worker_ends import WorkerEnds
 from rdzv.node.output.console import Console
@@ -98,8 +98,10 @@ class Launcher(NodeDriver):
         )
         hosted = HostedDaemon(node, meeting, self._left_out)
         serves_stores = not options.service and interpreter.has_torch(options, environ)
-        self._parts = Parts(node, hosted, began_at, serves_stores=serves_stores, never_replaced=self._never_replaced)
-        self._signals = Signals(node, self._parts)
+        self._parts = LauncherParts(
+            node, hosted, began_at, serves_stores=serves_stores, never_replaced=self._never_replaced
+        )
+        self._signals = LauncherSignals(node, self._parts)
         self._ends = WorkerEnds(node, self._parts)
         self._commands = WorkerCommands(node, hosted)
         self._reporter = ReportWriter(options, self._environ, argv, began_at)
@@ -132,7 +134,8 @@ class Launcher(NodeDriver):
         return end
 
     async def _start_up(self) -> None:
-        """Create the agent and its session between the steps of `Parts`, and apply the facts that have come before."""
+        """Create the agent and its session between the steps of `LauncherParts`, and apply the facts that have come
+        before."""
         self._begin(*await self._parts.prepare(self._survivor_fact))
         self._parts.watch_workers(self._ends.read_end)
         await self._has_workers()

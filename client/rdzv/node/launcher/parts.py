@@ -1,6 +1,6 @@
 """The start-up of a launcher: create its parts in the right order, and close them at its end.
 
-Parts() → start_processes → prepare → (the agent begins) → watch_workers → (the session starts) → start_tasks
+LauncherParts() → start_processes → prepare → (the agent begins) → watch_workers → (the session starts) → start_tasks
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Joining(NamedTuple):
     store_address: Callable[[], str]
 
 
-class Parts:
+class LauncherParts:
     """The helpers with which a launcher runs its orders. Each exists from the step of the start-up that creates it."""
 
     # From `start_processes`.

@@ -13,7 +13,7 @@ from rdzv.node.agent import messages as agent_messages
 from rdzv.node.agent.membership.leaving import PASSED_ON
 from rdzv.node.launcher import draining
 from rdzv.node.launcher.context import NodeContext
-from rdzv.node.launcher.parts import Parts
+from rdzv.node.launcher.parts import LauncherParts
 
 if TYPE_CHECKING:
     pass
@@ -23,10 +23,10 @@ SAME_SIGNAL_S = 1.0
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
-class Signals:
+class LauncherSignals:
     """The signal handlers of one launcher."""
 
-    def __init__(self, node: NodeContext, parts: Parts) -> None:
+    def __init__(self, node: NodeContext, parts: LauncherParts) -> None:
         self._node, self._parts = node, parts
         self._loop = asyncio.get_running_loop()
         self._signalled_at: dict[int, float] = {}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.launcher.context import NodeContext
-from rdzv.node.launcher.parts import Parts
+from rdzv.node.launcher.parts import LauncherParts
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes.stores import StoreServer
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class WorkerEnds:
     """Receives the facts of the supervisor, and passes them on to the agent or to the part that they concern."""
 
-    def __init__(self, node: NodeContext, parts: Parts) -> None:
+    def __init__(self, node: NodeContext, parts: LauncherParts) -> None:
         self._node, self._parts = node, parts
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
 
