@@ -8,10 +8,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rendezvousd.common import notices
+from rendezvousd.common.alert_kinds import BAD_NODE
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, HookEvent
 from rendezvousd.common.trainings import how_to_continue
-from rendezvousd.common.vitals import BAD_NODE, Alert
+from rendezvousd.common.vitals import Alert
 from rendezvousd.core.failures import recurring
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind

@@ -13,7 +13,8 @@ services.py       members without ranks
 paths.py          the addresses at which a node's workers listen
 decisions.py      what operators have decided about a job
 checkpoints.py    the checkpoints that a script saves
-vitals.py         the measurements of workers, and the kinds of alerts
+vitals.py         the measurements of workers
+alert_kinds.py    the registry of all kinds of alerts
 verdicts.py       a node's recap of a round, and the daemon's conclusion
 hosts.py          the bad and the lost hosts of a job
 notices.py        the messages of `--on-event`

@@ -12,10 +12,11 @@ from collections.abc import Hashable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import BAD_NODE, KINDS, SILENCE
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.text import cut, first_few, headline, one_line
-from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER, STALL_OVER, Alert
+from rendezvousd.common.vitals import Alert
 
 # Kinds of an Event, as its command gets them.
 BAD_HOST = "bad-host"
@@ -93,7 +94,7 @@ def _present(hosts: Hosts, alerts: Sequence[Alert]) -> Iterator[tuple[Hashable, 
         yield lost, HookEvent(LOST_HOST, (lost.text,), (lost.machine,))
     for alert in alerts:
         suspects = tuple(host.machine for host in hosts.bad if host.text == alert.text and not host.is_confirmed)
-        if suspects or alert.kind not in (BAD_NODE, SILENCE, SILENCE_OVER, STALL_OVER):
+        if suspects or alert.kind not in KINDS or KINDS[alert.kind].notifies:
             yield alert, HookEvent(ALERT, (alert.text,), suspects, alert=alert.kind)
     for host in hosts.bad:
         if host.is_confirmed:

@@ -10,46 +10,6 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-# Kinds of an Alert, as the protocol and the metric spell them.
-NO_FIRST_STEP = "no-first-step"
-NO_EXIT = "no-exit"
-LOADER = "loader"
-GPU_MEMORY = "gpu-memory"
-SHARED_MEMORY = "shared-memory"
-CHECKPOINT = "checkpoint"
-JOB_SIZE = "job-size"
-GRADIENTS = "gradients"
-HEALED = "healed"
-WEIGHTS = "weights"
-SCALER = "scaler"
-RESUME_DIFFERS = "resume-differs"
-STEPS_ASIDE = "steps-aside"
-NEW_FOLDER = "new-folder"
-REPLICA = "replica"
-SLOW_RANK = "slow-rank"
-BAD_NODE = "bad-node"
-NETWORK = "network"
-NODES_DIFFER = "nodes-differ"
-SET_UP = "set-up"
-AT_RISK = "at-risk"
-LONG_PAUSE = "long-pause"
-MEMORY_GROWTH = "memory-growth"
-SILENCE = "silence"
-SILENCE_OVER = "silence-over"
-STALL = "stall"
-STALL_OVER = "stall-over"
-SERVICE_ENDED = "service-ended"
-SERVICE_STATE = "service-state"
-WAIT = "wait"
-LOST_STEPS = "lost-steps"
-SAVE_FAILED = "save-failed"
-RESUME_FAILED = "resume-failed"
-KINDS = (
-    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
-    *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
-    *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER, STEPS_ASIDE, NEW_FOLDER, SERVICE_ENDED),
-    *(SERVICE_STATE, WAIT, LOST_STEPS, GPU_MEMORY, SAVE_FAILED, RESUME_FAILED),
-)
 CHAOS = "--chaos"  # `JobEvent.by` of a round that such a fault has broken
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
@@ -65,7 +25,7 @@ Description: TypeAlias = frozenset[tuple[str, str]]
 class Alert(Struct, frozen=True):
     """Something that the user of a job must know."""
 
-    kind: str
+    kind: str  # see alert_kinds.py
     text: str  # one line for people
     round: int = 0  # 0: it is about the whole job
 

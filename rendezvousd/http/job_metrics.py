@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from rendezvousd.common.vitals import KINDS
+from rendezvousd.common.alert_kinds import KINDS
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Job
 from rendezvousd.core.status.history import Activity

@@ -19,8 +19,8 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 import rendezvousd
+from rendezvousd.common.alert_kinds import AT_RISK, KINDS
 from rendezvousd.common.model import Outcome, Progress
-from rendezvousd.common.vitals import AT_RISK, KINDS
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind

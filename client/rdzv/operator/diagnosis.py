@@ -16,11 +16,11 @@ from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Heading, remedy
+from rendezvousd.common.alert_kinds import BAD_NODE, SERVICE_STATE, STALL, WAIT
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.text import first_few, listed
 from rendezvousd.common.trainings import how_to_continue
-from rendezvousd.common.vitals import BAD_NODE, SERVICE_STATE, STALL, WAIT
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0

@@ -7,34 +7,22 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import (
-    ALERTS_MAX,
-    AT_RISK,
-    LONG_PAUSE,
-    MEMORY_GROWTH,
+from rendezvousd.common.alert_kinds import (
+    KINDS,
     NETWORK,
-    NO_EXIT,
-    NO_FIRST_STEP,
-    SERVICE_ENDED,
-    SERVICE_STATE,
-    SET_UP,
     SILENCE,
-    SLOW_RANK,
     STALL,
     WAIT,
-    Alert,
 )
+from rendezvousd.common.text import NAMES_MAX, listed
+from rendezvousd.common.vitals import ALERTS_MAX, Alert
 from rendezvousd.core.diagnosis.state import RoundVitals
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.state import Seat
 from rendezvousd.core.round import Round
 
 KEPT = 32
-_OF_RUNNING_ROUND = (
-    *(NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK),
-    *(SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL, SERVICE_ENDED, SERVICE_STATE, WAIT),
-)
+_OF_RUNNING_ROUND = tuple(name for name, kind in KINDS.items() if kind.of_round)
 _UNMEASURED = RoundVitals()
 
 

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from immutables import Map
 
+from rendezvousd.common.alert_kinds import NODES_DIFFER
 from rendezvousd.common.text import cut, first_few, listed
-from rendezvousd.common.vitals import ALERT_BYTES, NODES_DIFFER, Description
+from rendezvousd.common.vitals import ALERT_BYTES, Description
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import Node

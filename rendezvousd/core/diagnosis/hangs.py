@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import LOADER
 from rendezvousd.common.model import HUNG, NO_PROGRESS, Hang, WorkerEvidence
 from rendezvousd.common.text import NAMES_MAX
-from rendezvousd.common.vitals import LOADER
 from rendezvousd.core.diagnosis import alerts, excuses, places, quiet, stalls
 from rendezvousd.core.diagnosis.hang_culprit import STOPPED, Culprit, find_culprit, is_complete
 from rendezvousd.core.exit_text import OPTIONS

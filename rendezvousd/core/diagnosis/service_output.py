@@ -6,7 +6,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from rendezvousd.common.vitals import SERVICE_ENDED
+from rendezvousd.common.alert_kinds import SERVICE_ENDED
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Examined, Job
 from rendezvousd.core.membership import readiness

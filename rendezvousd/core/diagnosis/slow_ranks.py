@@ -8,8 +8,9 @@ from statistics import median_low
 
 from immutables import Map
 
+from rendezvousd.common.alert_kinds import BAD_NODE, SLOW_RANK
 from rendezvousd.common.model import RescueState
-from rendezvousd.common.vitals import BAD_NODE, SATURATED, SLOW_RANK, RankSpeed
+from rendezvousd.common.vitals import SATURATED, RankSpeed
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.diagnosis.state import Repair
 from rendezvousd.core.diagnosis.stragglers import EXCESS

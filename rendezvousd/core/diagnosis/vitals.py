@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rendezvousd.common.vitals import AT_RISK
+from rendezvousd.common.alert_kinds import AT_RISK
 from rendezvousd.core.diagnosis import alerts, hangs, quiet, slow_ranks, stalls
 from rendezvousd.core.diagnosis.state import StallState
 from rendezvousd.core.failures import bad_numbers

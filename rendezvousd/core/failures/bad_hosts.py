@@ -7,11 +7,11 @@ from functools import reduce
 
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import BAD_NODE
 from rendezvousd.common.hosts import BREAKS, NO_START, host_of
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import one_line
 from rendezvousd.common.verdicts import LONG_ROUND_S
-from rendezvousd.common.vitals import BAD_NODE
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.failures.ledger import Fault, FaultKind, FaultLedger, Outlasted, Standing
 from rendezvousd.core.failures.standing import is_in_window, standing

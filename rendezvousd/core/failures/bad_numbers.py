@@ -8,8 +8,9 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import BAD_NODE, GRADIENTS, HEALED, REPLICA
 from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
-from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Alert, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import Alert, RefusedUpdate, ReplicaSum
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.diagnosis.state import Repair, Retry
 from rendezvousd.core.failures import bad_hosts, round_faults, spares

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.vitals import SET_UP
+from rendezvousd.common.alert_kinds import SET_UP
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import leaves

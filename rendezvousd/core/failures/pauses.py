@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import HEALED, LONG_PAUSE
 from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.common.pauses import Pauses, StoppedPause, stopped_in
 from rendezvousd.common.verdicts import HANG
-from rendezvousd.common.vitals import HEALED, LONG_PAUSE
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.failures import bad_hosts
 from rendezvousd.core.job import Job

@@ -15,10 +15,10 @@ from collections import Counter
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import NETWORK
 from rendezvousd.common.model import COLLECTIVE
 from rendezvousd.common.paths import GLOO, NCCL
 from rendezvousd.common.text import exception_at, first_few
-from rendezvousd.common.vitals import NETWORK
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.failures.state import PeerCheck
 from rendezvousd.core.job import Examined, Job

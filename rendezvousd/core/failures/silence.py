@@ -13,9 +13,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import SILENCE, SILENCE_OVER
 from rendezvousd.common.model import RescueState
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import SILENCE, SILENCE_OVER
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.events import NodeLost, PulseTaken
 from rendezvousd.core.failures.silence_wait import (

@@ -8,13 +8,13 @@ from immutables import Map
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, STALL, Alert
+from rendezvousd.common.alert_kinds import KINDS
+from rendezvousd.common.vitals import Alert
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.job import Job
 
 ODD_MAX = 64  # nodes whose differences are kept
-# Only the leader that has raised one of these would notice its end. The next one raises it again if it still applies.
-_FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, STALL, GRADIENTS})
+_FOLLOWED = frozenset(name for name, kind in KINDS.items() if kind.of_leader)
 
 
 class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -8,10 +8,10 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import transformers
-from rdzv.rescue.drivers.loop.loop import ResumableLoop
-from rdzv.rescue.drivers.loop.steps import StepWatch
 
 import rdzv
+from rdzv.rescue.worker.drivers.loop.loop import ResumableLoop
+from rdzv.rescue.worker.drivers.loop.steps import StepWatch
 
 STEPS, TIMED = 15, 6  # the last ones, which have no audit
 

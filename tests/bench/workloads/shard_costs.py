@@ -12,10 +12,10 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-from rdzv.rescue.drivers.trainer.run import TrainerRun
-from rdzv.rescue.stores.slots import copier, keeper
 
 from rdzv.rescue.storage.places import slots
+from rdzv.rescue.worker.drivers.trainer.run import TrainerRun
+from rdzv.rescue.worker.stores.slots import copier, filler
 from tests.support.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
@@ -44,7 +44,7 @@ def add_wait(ms):
 
 # Not the all-reduce of the agreement, in which a rank waits for the backward pass of its peer.
 timed(TrainerRun, "end_step", time.perf_counter, add_wait)
-timed(keeper.SlotKeeper, "wait", time.perf_counter, add_wait)
+timed(filler.SlotKeeper, "wait", time.perf_counter, add_wait)
 timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.state.global_step: ms}))
 
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from rdzv.rescue.stores.slots import copier, plan, writes
 from torch.distributed.fsdp import fully_shard
 
 import rdzv
+from rdzv.rescue.worker.stores.slots import copier, plan, writes
 
 (LAYERS, ROWS, STEPS), FOLDER, WARM = map(int, sys.argv[1:4]), Path(sys.argv[4]).parent, 8
 costs, copied, begun = {"with": [], "without": [], "gb_an_hour": []}, set(), []

@@ -11,8 +11,9 @@ import pytest
 from rdzv.net.exchange import STEP_S
 from rdzv.node.connection import convert as launcher
 from rdzv.node.launcher.survey import check
+from rendezvousd.common.alert_kinds import NETWORK
 from rendezvousd.common.paths import GLOO, Path, Paths, PathTrouble, Result
-from rendezvousd.common.vitals import NETWORK, Alert
+from rendezvousd.common.vitals import Alert
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb

@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.page import layout
+from rendezvousd.common.alert_kinds import SILENCE, SILENCE_OVER
 from rendezvousd.common.model import Hang, OnDaemonLoss, Outcome, Progress, WorkerEvidence, WorkerGroupPhase
 from rendezvousd.common.risk import Loss, Risk
-from rendezvousd.common.vitals import SILENCE, SILENCE_OVER
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.events import NodeRemoved
 from rendezvousd.core.failures import silence

@@ -8,9 +8,10 @@ import psutil
 
 from rendezvousd.app.event_command import EventCommand
 from rendezvousd.common import notices
+from rendezvousd.common.alert_kinds import BAD_NODE, SILENCE, SILENCE_OVER, SLOW_RANK, STALL
 from rendezvousd.common.hosts import BadHost, Hosts, LostHost
 from rendezvousd.common.notices import ALERT, BAD_HOST, END, LOST_HOST, HookEvent, Queue
-from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER, SLOW_RANK, STALL, Alert
+from rendezvousd.common.vitals import Alert
 
 
 def messages(*states):

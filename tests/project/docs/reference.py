@@ -7,6 +7,7 @@ import re
 import griffe
 
 import rdzv
+from rendezvousd.common.alert_kinds import KINDS
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http.metrics import Metrics
 from tests.project.docs import cli_page
@@ -136,7 +137,21 @@ def metrics() -> str:
     ) + "".join(rows)
 
 
+def failure_rules() -> str:
+    """Return docs/reference/failure-rules.md, whose last section comes from the registry of alerts."""
+    heading = "## All alerts\n"
+    before = (ROOT / "docs/reference/failure-rules.md").read_text(encoding="utf-8").partition(heading)[0]
+    rows = (f"| `{name}` | {kind.names} | {'yes' if kind.notifies else 'no'} |\n" for name, kind in KINDS.items())
+    return (
+        f"{before}{heading}\n{MADE}\n\n"
+        "The kind is a label of the metric `rendezvousd_alerts_total`. The last column says whether `--on-event` gets"
+        " each such alert as an event of the kind `alert`.\n\n"
+        "| kind | what it names | event |\n| --- | --- | --- |\n"
+    ) + "".join(rows)
+
+
 PAGES = {
+    "docs/reference/failure-rules.md": failure_rules,
     "docs/reference/options.md": cli_page.page,
     "docs/reference/python-api.md": api,
     "docs/reference/metrics.md": metrics,

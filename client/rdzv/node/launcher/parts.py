@@ -62,7 +62,7 @@ from rdzv.node.processes.ports import FreePorts
 from rdzv.node.processes.scratch import remove_stale
 from rdzv.node.processes.stores import StoreServer
 from rdzv.node.schedulers.slurm import started_nodes
-from rendezvousd.common.vitals import JOB_SIZE
+from rendezvousd.common.alert_kinds import JOB_SIZE
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session

@@ -17,7 +17,7 @@ from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import how_to_install, other_environment
 from rdzv.node.schedulers import slurm
 from rendezvousd.common import aio
-from rendezvousd.common.vitals import CHECKPOINT
+from rendezvousd.common.alert_kinds import CHECKPOINT
 
 ALONE_S = 10.0  # the launchers of one batch script start together
 FILE_S = 2.0  # the file system may hang

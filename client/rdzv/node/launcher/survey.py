@@ -21,8 +21,9 @@ from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.description import Describer
 from rendezvousd.common import aio
+from rendezvousd.common.alert_kinds import NETWORK
 from rendezvousd.common.paths import Path, Paths, Result
-from rendezvousd.common.vitals import NETWORK, Description
+from rendezvousd.common.vitals import Description
 
 # How long an offer waits for the survey, which takes milliseconds unless a name server or a file system is slow.
 FIRST_S, AGAIN_S = 3.0, 0.05

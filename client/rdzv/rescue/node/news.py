@@ -6,7 +6,8 @@ from msgspec import convert
 
 from rdzv.node.agent import facts
 from rdzv.rescue.worker import messages
-from rendezvousd.common.vitals import RESUME_DIFFERS, RefusedUpdate, ReplicaSum
+from rendezvousd.common.alert_kinds import RESUME_DIFFERS
+from rendezvousd.common.vitals import RefusedUpdate, ReplicaSum
 
 
 def fact_of(message: messages.Message, round_uid: str, local_rank: int) -> facts.Fact | None:

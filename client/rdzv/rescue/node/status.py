@@ -12,10 +12,10 @@ from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import Word
 from rdzv.rescue.node.risk import LATE_STEPS, NOT_FOLLOWED, Counters, TrainingRisk
 from rdzv.rescue.worker import messages
+from rendezvousd.common.alert_kinds import AT_RISK
 from rendezvousd.common.model import Progress, Resumed, Snapshots
 from rendezvousd.common.risk import Loss, Risk
 from rendezvousd.common.text import cut, one_line
-from rendezvousd.common.vitals import AT_RISK
 
 WHY_BYTES = 512
 COST_MAX_S = 2**32 - 1  # of the protocol

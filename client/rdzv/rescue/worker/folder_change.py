@@ -12,7 +12,7 @@ from rdzv.rescue.worker.process.new_folder import Move
 from rdzv.rescue.worker.process.written_files import size_of
 from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.state.errors import Refused, reason
-from rendezvousd.common.vitals import NEW_FOLDER
+from rendezvousd.common.alert_kinds import NEW_FOLDER
 
 OLD_VALUES = ". Restored values still name the old folder"
 

@@ -18,8 +18,8 @@ from rdzv.rescue.storage.mover_calls import key_of
 from rdzv.rescue.storage.places.folder import Folder, of_this_round
 from rdzv.rescue.worker import contract, job, launcher_link, messages
 from rdzv.rescue.worker.contract import Doubt, Facts, Outcome
+from rendezvousd.common.alert_kinds import STEPS_ASIDE
 from rendezvousd.common.text_tags import STEPPING_ASIDE
-from rendezvousd.common.vitals import STEPS_ASIDE
 
 _ENDS = {
     Outcome.ENDS_LATE: "A restart without the snapshot would not give the right result either",

@@ -5,8 +5,8 @@ import time
 from collections import deque
 
 import torch
-from rdzv.rescue.budget import meter, spent
 
+from rdzv.rescue.worker.budget import meter, spent
 from rdzv.rescue.worker.guards import replicas
 from tests.bench.structures.worker import marks
 from tests.support.e2e.workers.gaps import save_one_step_in

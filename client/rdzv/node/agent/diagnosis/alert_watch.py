@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.stages import ACTIVITY, TABLE, Limit, Sign, StageRow, WorkerStage
-from rendezvousd.common.vitals import NO_FIRST_STEP, STALL, Alert, Quiet, Stall
+from rendezvousd.common.alert_kinds import NO_FIRST_STEP, STALL
+from rendezvousd.common.vitals import Alert, Quiet, Stall
 
 POLL_S = 2.0
 POLL_MAX_S = 3 * POLL_S  # a longer time between two polls does not count, because the job was probably suspended

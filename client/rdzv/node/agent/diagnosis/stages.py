@@ -10,7 +10,7 @@ import enum
 
 from msgspec import Struct
 
-from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, STALL
+from rendezvousd.common.alert_kinds import NO_EXIT, NO_FIRST_STEP, STALL
 
 
 class Sign(enum.Flag):

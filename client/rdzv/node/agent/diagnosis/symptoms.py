@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 
 from rdzv.node.agent.facts import Alerted, WorkerEnded
 from rdzv.node.agent.model import Assignment, DesiredState
+from rendezvousd.common.alert_kinds import CHECKPOINT, GPU_MEMORY, LOADER, SHARED_MEMORY
 from rendezvousd.common.explanations import About
 from rendezvousd.common.host_memory import host_memory
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import headline, listed
-from rendezvousd.common.vitals import CHECKPOINT, GPU_MEMORY, LOADER, SHARED_MEMORY
 
 SMALL_SHM_BYTES = 1 << 30  # the files of a dead process may be gone, so a small /dev/shm need not be full by now
 FULL_SHARE = 0.95

@@ -12,11 +12,7 @@ from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent, Step
-from rendezvousd.common.model import NOT_FINITE
-from rendezvousd.common.text import cut, one_line
-from rendezvousd.common.vitals import (
-    ALERT_BYTES,
-    ALERTS_MAX,
+from rendezvousd.common.alert_kinds import (
     HEALED,
     LOST_STEPS,
     NEW_FOLDER,
@@ -24,10 +20,10 @@ from rendezvousd.common.vitals import (
     SILENCE_OVER,
     STALL_OVER,
     WEIGHTS,
-    Alert,
-    RefusedUpdate,
-    ReplicaSum,
 )
+from rendezvousd.common.model import NOT_FINITE
+from rendezvousd.common.text import cut, one_line
+from rendezvousd.common.vitals import ALERT_BYTES, ALERTS_MAX, Alert, RefusedUpdate, ReplicaSum
 
 PRINTED_MAX = 64
 

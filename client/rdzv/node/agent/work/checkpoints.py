@@ -17,12 +17,12 @@ from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent, Step
+from rendezvousd.common.alert_kinds import RESUME_FAILED, SAVE_FAILED
 from rendezvousd.common.checkpoints import Unsaved
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.model import OVERWRITE, WorkerGroupPhase
 from rendezvousd.common.notices import with_exception
 from rendezvousd.common.text import one_line
-from rendezvousd.common.vitals import RESUME_FAILED, SAVE_FAILED
 
 
 def apply(agent: Agent, fact: SavesSeen | CheckpointsSeen | OverwriteRefused, now: float) -> Agent:

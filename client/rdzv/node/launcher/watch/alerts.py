@@ -19,8 +19,8 @@ from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.sampler import SignSampler
 from rdzv.node.launcher.watch.speeds import SpeedWindows
 from rdzv.page.layout import Word
+from rendezvousd.common.alert_kinds import LOST_STEPS, NO_FIRST_STEP, SERVICE_STATE, STALL, WAIT, WEIGHTS
 from rendezvousd.common.checkpoints import Checkpoint
-from rendezvousd.common.vitals import LOST_STEPS, NO_FIRST_STEP, SERVICE_STATE, STALL, WAIT, WEIGHTS
 
 FIRST_NODE_S = 3 * POLL_S  # the other nodes wait this long for its line about lost steps
 # It names no rank and no step, so that the alerts of all nodes are one.

@@ -18,8 +18,8 @@ from rdzv.node.agent.diagnosis import leaks
 from rdzv.node.agent.state import Agent
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.common import memory
+from rendezvousd.common.alert_kinds import MEMORY_GROWTH
 from rendezvousd.common.text_files import read_kernel_file
-from rendezvousd.common.vitals import MEMORY_GROWTH
 
 
 async def watch_leaks(

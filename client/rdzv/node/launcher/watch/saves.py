@@ -35,10 +35,10 @@ from rdzv.node.launcher.watch.pages import Pages, WorkerPage
 from rdzv.page.layout import GUARDED, NEWS, NO_STEP, Word, mark_of
 from rdzv.page.saves import PAUSE_S
 from rendezvousd.common import aio
+from rendezvousd.common.alert_kinds import RESUME_FAILED, SAVE_FAILED
 from rendezvousd.common.checkpoints import KEPT, Checkpoint, Checkpoints, Unsaved, describe
 from rendezvousd.common.model import Progress
 from rendezvousd.common.text import one_line
-from rendezvousd.common.vitals import RESUME_FAILED, SAVE_FAILED
 
 IDLE_S = 1.0  # between two polls while no worker saves
 POLL_S = 0.05  # and while one does

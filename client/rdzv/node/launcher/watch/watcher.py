@@ -29,8 +29,8 @@ from rdzv.node.processes.facts import WorkerExited
 from rdzv.node.processes.supervisor import Supervisor
 from rdzv.page.layout import Word
 from rendezvousd.common import aio
+from rendezvousd.common.alert_kinds import LONG_PAUSE
 from rendezvousd.common.model import WorkerGroupPhase
-from rendezvousd.common.vitals import LONG_PAUSE
 
 BEGIN_S = 0.1  # between two polls for the first step
 EARLY_S = 0.001  # a timer may fire this much before its time

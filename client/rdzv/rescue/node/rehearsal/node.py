@@ -33,9 +33,9 @@ from rdzv.rescue.storage.places.folder import OF_REHEARSAL
 from rdzv.rescue.worker.budget.spent import Spent
 from rdzv.rescue.worker.rehearsal import CHECKPOINT, EPOCH, GAP
 from rdzv.rescue.worker.rehearsal.records import PLAN, WRITES, Plan, Take
+from rendezvousd.common.alert_kinds import STEPS_ASIDE
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
-from rendezvousd.common.vitals import STEPS_ASIDE
 from rendezvousd.common.whole_files import write_whole
 
 T = TypeVar("T")

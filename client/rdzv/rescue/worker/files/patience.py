@@ -16,7 +16,7 @@ from rdzv.rescue.storage.core.waiting import Action, Ruling
 from rdzv.rescue.worker import job, launcher_link, messages
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.vitals import CHECKPOINT
+from rendezvousd.common.alert_kinds import CHECKPOINT
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from rdzv.compat.swallowed import suppress
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.alert_kinds import CHECKPOINT
 from rendezvousd.common.text import listed
-from rendezvousd.common.vitals import CHECKPOINT
 
 
 def name_cost() -> None:

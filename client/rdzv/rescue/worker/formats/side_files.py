@@ -17,7 +17,7 @@ from rdzv.rescue.storage.places import place
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.files.attachments import BEGIN, Attachments
 from rdzv.state import exchange
-from rendezvousd.common.vitals import CHECKPOINT
+from rendezvousd.common.alert_kinds import CHECKPOINT
 
 
 def read(stem: Path, size: int, brought: Mapping[str, bytes], index: Mapping[str, object]) -> Attachments:

@@ -19,7 +19,7 @@ from rdzv.rescue.worker.guards import last_weights, late_checks
 from rdzv.rescue.worker.process import file_calls, repeated_files
 from rdzv.rescue.worker.torch_hooks import AllThreadHooks
 from rdzv.state import finite, tensors
-from rendezvousd.common.vitals import GRADIENTS
+from rendezvousd.common.alert_kinds import GRADIENTS
 
 STEPS_MAX, SECONDS_MAX = 1000, 600.0  # with spoiled weights
 _NO_CHECKPOINTS = ("rdzv", "importlib", library_private.IMPORTER, "multiprocessing", "tempfile")  # their writes

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.worker import launcher_link
-from rendezvousd.common.vitals import WEIGHTS
+from rendezvousd.common.alert_kinds import WEIGHTS
 
 if TYPE_CHECKING:
     from torch import Tensor

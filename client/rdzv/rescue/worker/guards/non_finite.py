@@ -39,8 +39,8 @@ from rdzv.rescue.worker.guards.unchecked import UncheckedUpdates
 from rdzv.rescue.worker.stores.store import Store
 from rdzv.rescue.worker.torch_hooks import TorchHooks, exchanged
 from rdzv.state import finite, modules, updates
+from rendezvousd.common.alert_kinds import SCALER
 from rendezvousd.common.model import LIBRARIES
-from rendezvousd.common.vitals import SCALER
 
 EARLY_UPDATES = 4  # of a round, which are checked more closely
 SCALED_STEPS = 32  # between two looks at the scale of a GradScaler, which wait for the GPU

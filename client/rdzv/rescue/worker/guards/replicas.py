@@ -27,8 +27,8 @@ from rdzv.rescue.worker.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange
 from rdzv.state.changes import checksums
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.alert_kinds import REPLICA
 from rendezvousd.common.text import listed
-from rendezvousd.common.vitals import REPLICA
 
 COMPARED_STEPS = 128  # between two comparisons at most
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.common.vitals import STALL, STALL_OVER, WAIT, Stall
+from rendezvousd.common.alert_kinds import STALL, STALL_OVER, WAIT
+from rendezvousd.common.vitals import Stall
 from rendezvousd.core.diagnosis import alerts
 from tests.support.job_sim import JobSim, failure
 from tests.support.vitals import measures, members

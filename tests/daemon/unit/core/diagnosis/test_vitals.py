@@ -7,8 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import NO_EXIT, NO_FIRST_STEP
 from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
-from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.diagnosis.state import JobDiagnosis
 from rendezvousd.core.diagnosis.stragglers import straggler

@@ -7,7 +7,8 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rdzv.api.secondary import looks_like_victim
-from rendezvousd.common.vitals import NETWORK, Alert
+from rendezvousd.common.alert_kinds import NETWORK
+from rendezvousd.common.vitals import Alert
 from rendezvousd.core.failures import peers
 from rendezvousd.core.work import Reached
 from tests.support.job_sim import JobSim, failure

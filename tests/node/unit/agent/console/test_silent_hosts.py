@@ -5,8 +5,9 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.console import events
 from rdzv.node.agent.model import JobWork
+from rendezvousd.common.alert_kinds import SILENCE
 from rendezvousd.common.hosts import Hosts
-from rendezvousd.common.vitals import SILENCE, Alert
+from rendezvousd.common.vitals import Alert
 from tests.node.unit.agent.agent_node import AgentSim
 
 pytestmark = pytest.mark.smoke

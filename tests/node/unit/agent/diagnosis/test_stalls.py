@@ -10,7 +10,8 @@ from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.pauses import Look
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.agent.work import lost_steps
-from rendezvousd.common.vitals import NO_FIRST_STEP, STALL, Alert
+from rendezvousd.common.alert_kinds import NO_FIRST_STEP, STALL
+from rendezvousd.common.vitals import Alert
 
 pytestmark = pytest.mark.smoke
 

@@ -20,8 +20,9 @@ from rdzv.node.cli.job_size import check_size, size_warning
 from rdzv.node.cli.options import parse
 from rdzv.node.connection.convert import _work_pb
 from rdzv.page.own_time import activity_of, split
+from rendezvousd.common.alert_kinds import SILENCE_OVER
 from rendezvousd.common.model import Outcome
-from rendezvousd.common.vitals import SILENCE_OVER, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
+from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
 from rendezvousd.rpc.convert_work import read_work
 from tests.node.unit.agent.agent_node import AgentSim, only
 

@@ -17,9 +17,9 @@ from rdzv.node.agent.model import RESTART_REQUESTED, Cause
 from rdzv.node.agent.orders import SendReport, Stop
 from rdzv.node.agent.work import checkpoints
 from rdzv.node.agent.work.save_watch import PAUSE_S, STILL_S, WRITE_STILL_S, News, SaveWatch
+from rendezvousd.common.alert_kinds import RESUME_FAILED
 from rendezvousd.common.checkpoints import Checkpoint, Checkpoints, Unsaved
 from rendezvousd.common.model import NO_PROGRESS, OVERWRITE
-from rendezvousd.common.vitals import RESUME_FAILED
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
 
 pytestmark = pytest.mark.smoke

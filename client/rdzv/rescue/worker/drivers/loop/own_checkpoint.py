@@ -18,8 +18,8 @@ from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rdzv.state.finite import are_finite
+from rendezvousd.common.alert_kinds import WEIGHTS
 from rendezvousd.common.text import listed
-from rendezvousd.common.vitals import WEIGHTS
 
 AS_FAR = "the script has loaded a checkpoint that is at least as far"
 OTHER_DATA = "the script has cut its data at its checkpoint"

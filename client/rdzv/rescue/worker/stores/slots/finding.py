@@ -37,7 +37,7 @@ from rdzv.rescue.worker.stores.slots.remote import FetchedImage
 from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable, reason
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.vitals import CHECKPOINT
+from rendezvousd.common.alert_kinds import CHECKPOINT
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
 AWAIT_S = 300.0  # in all
