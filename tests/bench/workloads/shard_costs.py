@@ -44,7 +44,7 @@ def add_wait(ms):
 
 # Not the all-reduce of the agreement, in which a rank waits for the backward pass of its peer.
 timed(TrainerRun, "end_step", time.perf_counter, add_wait)
-timed(filler.SlotKeeper, "wait", time.perf_counter, add_wait)
+timed(filler.SlotFiller, "wait", time.perf_counter, add_wait)
 timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.state.global_step: ms}))
 
 
