@@ -112,7 +112,7 @@ def _for_debugger(options: Options) -> Options:
     """Return the options for workers that a debugger attaches to, and that may stand at a breakpoint for hours."""
     from dataclasses import replace
 
-    from rdzv.node.agent.diagnosis.limits import HangLimits
+    from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 
     warnings = (*options.warnings, UNDER_DEBUGGER)
     return replace(options, start_method="exec", hang_limits=HangLimits(), warn_after_s=0.0, warnings=warnings)

@@ -44,12 +44,12 @@ from rendezvousd.core.failures import (
 )
 from rendezvousd.core.identity import differences, programs
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import ending, lost, node_loss, ranks, recover, sealing, seating, worker_lease
+from rendezvousd.core.membership import all_lost, ending, node_loss, ranks, recover, sealing, seating, worker_lease
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, Node, NodeReport
 from rendezvousd.core.membership.state import Ending
 from rendezvousd.core.rescue import partners, rescue, shards
-from rendezvousd.core.scaling import agreed_stop, decisions, growth, resize, steering
+from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import notifier
 from rendezvousd.core.store import store_loss
@@ -77,7 +77,7 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
         case CloseRequested():
             job = _close(job, event, now)
         case OptionsChanged():
-            job = steering.change_options(job, event, now)
+            job = operator_options.change_options(job, event, now)
         case StacksRequested():
             job = hangs.request(job, now)
         case StoreFilled():
@@ -134,11 +134,11 @@ def _stop_round(job: Job, limits: Limits, now: float) -> Job:
     """
     job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = notifier.settle(job)  # its loss may end a job that is being drained
-    job = agreed_stop.advance(rescue.settle(job), limits, now)
-    job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
+    job = drains.advance(rescue.settle(job), limits, now)
+    job = all_lost.release(all_lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
     job = spares.give_up_dumping(job, now)
-    return agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
+    return drains.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
 
 
 def _find_root_cause(job: Job, now: float) -> Job:
@@ -222,7 +222,7 @@ def wakes_at(job: Job) -> float | None:
     instants = (
         job.scan_at,
         recover.due_at(job),
-        agreed_stop.wakes_at(job),
+        drains.wakes_at(job),
         ending.too_few_due_at(job),
         giving_up.apart_due_at(job),
         resize.due_at(job),
@@ -245,7 +245,7 @@ def _remove(job: Job, event: NodeRemoved, limits: Limits, now: float) -> Job:
         job = decisions.note_removal(job, job.nodes[event.uid], event.by, event.reason)
     code = DRAINED if event.drained else DO_NOT_RUN_AGAIN
     gone = Departure(by=event.by, reason=event.reason, exit_code=code, removed=True)
-    return agreed_stop.drain(job, event.uid, gone, event.grace_s, limits, now)
+    return drains.drain(job, event.uid, gone, event.grace_s, limits, now)
 
 
 def _restart(job: Job, event: RestartRequested, now: float) -> Job:
@@ -253,7 +253,7 @@ def _restart(job: Job, event: RestartRequested, now: float) -> Job:
         return job
     text = f"{event.by} asked for a restart" + (f": {event.reason}" if event.reason else "")
     cause = Cause(kind=CauseKind.RESTART_REQUESTED, at=now, text=text)
-    return agreed_stop.want_or_break(job, cause, event.grace_s, now)
+    return drains.want_or_break(job, cause, event.grace_s, now)
 
 
 def _close(job: Job, event: CloseRequested, now: float) -> Job:
@@ -282,4 +282,4 @@ def _recover(job: Job, limits: Limits, now: float) -> Job:
     members = [node for uid in recovery.reports if (node := job.nodes.get(uid)) is not None]
     for node in sorted(members, key=lambda n: n.worker_group is None or not n.worker_group.failures):
         job = on_report.apply_again(job, node, now)
-    return agreed_stop.resume(job, limits, now)
+    return drains.resume(job, limits, now)

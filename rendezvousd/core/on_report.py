@@ -18,7 +18,7 @@ from rendezvousd.core.membership.counts import update_node
 from rendezvousd.core.membership.node import Departure, Node, NodeReport, WorkerGroupStatus
 from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.rescue import releases, rescued, shards, trainings
-from rendezvousd.core.scaling import agreed_stop, decisions, global_batch, resize, saves
+from rendezvousd.core.scaling import decisions, drains, global_batch, resize, saves
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import going_back, notifier
 from rendezvousd.core.work import Work
@@ -39,8 +39,8 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     if report.drain is None:
         return job
     gone = Departure(by=report.name, reason=report.drain.reason, exit_code=DRAINED)
-    job = agreed_stop.drain(job, report.uid, gone, report.drain.grace_s, limits, now)
-    return agreed_stop.break_if_held(job, report.uid, now)
+    job = drains.drain(job, report.uid, gone, report.drain.grace_s, limits, now)
+    return drains.break_if_held(job, report.uid, now)
 
 
 def apply_again(job: Job, node: Node, now: float) -> Job:

@@ -6,7 +6,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import RoundUid
-from rendezvousd.core.diagnosis.excuses import AwaitedWorker
+from rendezvousd.core.diagnosis.hang_excuses import AwaitedWorker
 from rendezvousd.core.diagnosis.ring import Ring
 from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.cause import Cause
@@ -29,7 +29,7 @@ class HangCheck(Struct, frozen=True, kw_only=True):
 
 class StopPlan(Struct, frozen=True, kw_only=True):
     """The plan to stop all workers of a round at the same call of `should_stop()`, so that they can save their state.
-    See scaling/agreed_stop.py."""
+    See scaling/drains.py."""
 
     cause: Cause  # why the round breaks when its workers have stopped
     grace_s: float

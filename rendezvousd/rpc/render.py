@@ -21,7 +21,7 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership.command import OTHER_COMMAND
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.rescue.partners import of_node, staying
-from rendezvousd.core.scaling import agreed_stop
+from rendezvousd.core.scaling import drains
 from rendezvousd.core.status.explain import about, about_spare, cause_at, explain_offer, explain_spare
 from rendezvousd.core.store import store_loss
 from rendezvousd.engine.actor import Engine
@@ -249,7 +249,7 @@ class Renderer:
         if isinstance(it, Waiting):
             self._explain_wait(message, job_entry, node, it, bad_offer)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
-            grace_s = agreed_stop.grace_left_s(job, engine.now())
+            grace_s = drains.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
         data += _partners_bytes(job, uid, common.heirs)

@@ -4,7 +4,7 @@ alerts.py          raises, keeps and ends the alerts of a job
 vitals.py          gives a node's new measurements to the rules below
 hangs.py           the hang check, which asks all nodes for stacks and may break the round
 hang_culprit.py    which worker is the reason for a hang
-excuses.py         whether workers only wait for one that is in a long phase
+hang_excuses.py    whether workers only wait for one that is in a long phase
 timeouts.py        which worker is the reason for the timeout of a collective
 places.py          where each rank is, and which usual mistake that shows
 quiet.py           workers that make no first step, or do not exit

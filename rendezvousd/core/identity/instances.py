@@ -12,7 +12,7 @@ from rendezvousd.common.explanations import About
 from rendezvousd.core.identity import restored
 from rendezvousd.core.identity.users import is_other_user, with_user
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import lost, worker_lease
+from rendezvousd.core.membership import all_lost, worker_lease
 from rendezvousd.core.membership.admit import other_options
 from rendezvousd.core.membership.command import continues, is_same, or_entry
 from rendezvousd.core.membership.node import NodeReport
@@ -92,7 +92,7 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
     if runs_another(job, report):
         return False
     same = bool(report.submission) and report.submission == job.identity.submission
-    return same or job.recovering is not None or lost.may_return(job, now)
+    return same or job.recovering is not None or all_lost.may_return(job, now)
 
 
 def takes_up(stored: Job, report: NodeReport, now: float) -> bool:
@@ -153,7 +153,7 @@ def in_the_way(job: Job, now: float) -> bool:
     if job.ending is not None:  # its workers stop, and its nodes read the outcome first
         return job.counts.busy > 0 or (bool(job.nodes) and now < job.ending.at + worker_lease.longest_lease_s(job))
     job = as_newcomer_sees(job)
-    return bool(job.nodes) or job.recovering is not None or lost.expected(job, now)
+    return bool(job.nodes) or job.recovering is not None or all_lost.expected(job, now)
 
 
 def why_it_waits(job: Job, report: NodeReport, now: float) -> str:

@@ -25,7 +25,7 @@ ending.py        the job ends, and its nodes exit
 When a daemon or all nodes disappear:
 
 recover.py       a daemon without memory learns the running round from its nodes
-lost.py          a job is kept when all its nodes are lost
+all_lost.py      a job is kept when all its nodes are lost
 worker_lease.py  no round begins while the workers of an unreachable node may live
 
 What a round may need besides `min_nodes`:

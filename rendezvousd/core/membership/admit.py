@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.common.services import needs_text
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import lost
+from rendezvousd.core.membership import all_lost
 from rendezvousd.core.membership.counts import drop_node
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.membership.node import Departure, Node, NodeReport, NodeUid
@@ -52,7 +52,7 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
     node = Node(
         uid=report.uid, name=report.name, arrival=job.arrivals, spec=report.spec, started_at=report.started_at(now)
     )
-    job = lost.admitted(job, report.uid, report.name, now)
+    job = all_lost.admitted(job, report.uid, report.name, now)
     if job.provisional_until_at and now < limits.first_round_delay_s:
         until_at = float(limits.first_round_delay_s)
         job = replace(job, expects_until_at=until_at, provisional_until_at=max(job.provisional_until_at, until_at))

@@ -1,11 +1,11 @@
 """Planned changes of a healthy job: it grows or shrinks, a node is drained, or an operator sets its options.
 
-growth.py        when waiting nodes are let in
-resize.py        changes the size of a round when no worker is busy
-saves.py         lets a change wait for the script's next checkpoint
-agreed_stop.py   stops all workers at the same step, as for a drain
-global_batch.py  the sizes at which a trainer keeps its global batch
-steering.py      the options that an operator may change
-decisions.py     keeps the operators' decisions on the nodes, for the next daemon
-state.py         `Job.scaling`
+growth.py            when waiting nodes are let in
+resize.py            changes the size of a round when no worker is busy
+saves.py             lets a change wait for the script's next checkpoint
+drains.py            stops all workers at the same step, as for a drain
+global_batch.py      the sizes at which a trainer keeps its global batch
+operator_options.py  the options that an operator may change
+decisions.py         keeps the operators' decisions on the nodes, for the next daemon
+state.py             `Job.scaling`
 """

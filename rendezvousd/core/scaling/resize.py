@@ -17,7 +17,7 @@ from rendezvousd.core.membership.breaking import add_cause, give_up_surplus
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import agreed_stop, growth, saves
+from rendezvousd.core.scaling import drains, growth, saves
 from rendezvousd.core.scaling.state import SizeChange
 
 ANSWER_S = 10.0  # a node answers within milliseconds
@@ -117,11 +117,11 @@ def _resize(job: Job, cause: Cause, change: SizeChange, now: float) -> Job:
     grows = cause.kind is CauseKind.GROWTH
     if grows:
         job = growth.admit_waiting(job, change.asked_at)
-    grace_s = job.spec.scale_grace_s or (0.0 if change.unsaved else agreed_stop.GRACE_S)
+    grace_s = job.spec.scale_grace_s or (0.0 if change.unsaved else drains.GRACE_S)
     if grows and job.spec.grow is Grow.POLITE:
-        grace_s = agreed_stop.GRACE_S
+        grace_s = drains.GRACE_S
     if grace_s > 0:
-        return agreed_stop.want(job, cause, grace_s, now)
+        return drains.want(job, cause, grace_s, now)
     return add_cause(job if grows else give_up_surplus(job, now), cause, now)
 
 

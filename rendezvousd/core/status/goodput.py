@@ -71,8 +71,8 @@ class TimeCorrections(Struct, frozen=True, kw_only=True):
 
 
 def adopt(by_state: Spent) -> TimeCorrections:
-    """Return the corrections for a history that an older release has stored without any. Its time in TRAINING keeps
-    counting as training."""
+    """Return the corrections for a history that an older release has stored without any. Without timed steps,
+    TRAINING would count as SETTING_UP, so they move those seconds back."""
     trained = [(cause, seconds) for (it, cause), seconds in by_state.items() if it is Activity.TRAINING]
     moves = [((Activity.SETTING_UP, cause), -seconds) for cause, seconds in trained]
     return TimeCorrections(closed=(*moves, *(((Activity.TRAINING, cause), seconds) for cause, seconds in trained)))

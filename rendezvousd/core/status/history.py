@@ -27,7 +27,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, NodeUid
 from rendezvousd.core.rescue import rescue, rescued
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling.steering import describe
+from rendezvousd.core.scaling.operator_options import describe
 from rendezvousd.core.status.explain import size_of
 
 

@@ -12,9 +12,9 @@ import random
 import pytest
 
 from rdzv.api import stopping
-from rdzv.node.agent.membership import agreed_stop as node
+from rdzv.node.agent.membership import drains as node
 from rdzv.node.launcher.watch.pages import Pages
-from rendezvousd.core.scaling import agreed_stop as daemon
+from rendezvousd.core.scaling import drains as daemon
 from tests.daemon.sim.agreed_stop.world import Schedule
 from tests.support.mutations import Mutation, mutated
 from tests.support.slow import SEED

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from rendezvousd.core.identity import instances
-from rendezvousd.core.membership import lease_math, lost, recover, worker_lease
+from rendezvousd.core.membership import all_lost, lease_math, recover, worker_lease
 from rendezvousd.core.persistence import slow_write
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Delivery
@@ -150,9 +150,9 @@ BY_RULES: dict[str, Mutation] = {
         "return report.exclusive and bool(job.identity.exclusive) and report.submission != job.identity.exclusive",
         "return False",
     ),
-    "a job whose nodes fell silent gives way": (lost.note_lost, "return replace(job, lost_at=now)", "return job"),
+    "a job whose nodes fell silent gives way": (all_lost.note_lost, "return replace(job, lost_at=now)", "return job"),
     "a newcomer continues a lost job at once": (
-        lost.admitted,
+        all_lost.admitted,
         "return replace(job, hold_until_at=now + job.spec.timing.recovery_s)",
         "return job",
     ),

@@ -8,8 +8,8 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import TICK_MAX_S, BusyWatch, HangLimits, WorkerReading
-from rdzv.node.agent.diagnosis.pauses import HangWatch, Look, PauseWatch
+from rdzv.node.agent.diagnosis.hang_limits import TICK_MAX_S, BusyWatch, HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.pause_watch import HangWatch, Look, PauseWatch
 from rdzv.page.layout import CHECKPOINT, NO_STEP, RESCUE, Stage
 from rendezvousd.common.model import Collective
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rdzv.node.agent.membership import agreed_stop as node_agreed_stop
+from rdzv.node.agent.membership import drains as node_agreed_stop
 from rdzv.node.agent.membership import lease_end, offers
 from rdzv.node.agent.membership.state import Member
 from rdzv.node.agent.report import report as node_report
@@ -24,10 +24,10 @@ from rendezvousd.core.failures import ruling
 from rendezvousd.core.identity import founding, instances
 from rendezvousd.core.membership import (
     admit,
+    all_lost,
     breaking,
     counts,
     lease_math,
-    lost,
     member_ends,
     node_loss,
     ranks,
@@ -37,7 +37,7 @@ from rendezvousd.core.membership import (
     shape,
 )
 from rendezvousd.core.rescue import rescue
-from rendezvousd.core.scaling import agreed_stop
+from rendezvousd.core.scaling import drains
 from rendezvousd.core.store.kv import Namespace
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock, NodeLease
@@ -173,9 +173,9 @@ BUGS: dict[str, Bug] = {
         1599, lease_end.watchdog_ends_at, "not has_waiting_workers or ", "True or "
     ),
     # These need workers that call should_stop().
-    "workers stop at the first promise": _bug(39, agreed_stop.advance, "call = max(", "call = min("),
+    "workers stop at the first promise": _bug(39, drains.advance, "call = max(", "call = min("),
     "workers have no time to save their state": _bug(
-        3, agreed_stop.advance, "round_.trainers_in(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
+        3, drains.advance, "round_.trainers_in(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
     ),
     "a drained node that was lost returns": Bug(
         (
@@ -188,7 +188,7 @@ BUGS: dict[str, Bug] = {
         6059, node_loss._lose_drained, "if round_ is not None and node.uid in round_.index", "if False"
     ),
     "a job ends with its drained nodes although others may return": _bug(
-        5431, agreed_stop._finish, "lost = any(", "lost = False and any("
+        5431, drains._finish, "lost = any(", "lost = False and any("
     ),
     "a drained node waits for a daemon for too long": _bug(
         0,
@@ -224,10 +224,10 @@ BUGS: dict[str, Bug] = {
     ),
     # These need world/wide.py: other jobs, tokens and options, and its sequences.
     "a job whose nodes fell silent is kept for too short": _bug(
-        217, lost.may_return, "job.spec.timing.recovery_max_s", "1.0"
+        217, all_lost.may_return, "job.spec.timing.recovery_max_s", "1.0"
     ),
     "a job whose nodes fell silent gives way to another submission at once": _bug(
-        106, instances.in_the_way, "or lost.expected(job, now)", ""
+        106, instances.in_the_way, "or all_lost.expected(job, now)", ""
     ),
     "a launcher of another submission joins a job that runs": _bug(
         69,

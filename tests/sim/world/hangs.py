@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rdzv.node.agent import facts, orders
-from rdzv.node.agent.diagnosis.limits import TICK_S
+from rdzv.node.agent.diagnosis.hang_limits import TICK_S
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.launcher.watch import saves
 from rdzv.node.launcher.watch.watcher import WorkerWatcher

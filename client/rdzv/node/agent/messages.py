@@ -383,7 +383,7 @@ def not_rescued(why: str) -> str:
 
 def about_rescue(verdict: RoundVerdict) -> str:
     """Return the line that says what the next round does with a rescue that is suspected of a failure: probe without
-    it, try it again, or take it back."""
+    it, try it again, or resume from one that was set aside."""
     does = {
         Resume.PROBE: "probing one step without the rescue",
         Resume.RETRY: "trying the rescue once more",

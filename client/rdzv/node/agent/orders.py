@@ -72,7 +72,7 @@ class Stop(Struct, frozen=True, kw_only=True):
     # Local ranks that are killed without a grace: they have not left their round in time, or have waited for a rescue.
     given_up: frozenset[int] = frozenset()
     save_s: float = 0.0  # the signal waits this long at most for a worker that saves, and no grace lasts beyond that
-    after_s: float = 0.0  # the stop begins this much later; see ECHO_S in membership/agreed_stop.py
+    after_s: float = 0.0  # the stop begins this much later; see ECHO_S in membership/drains.py
 
 
 class SignalWorkers(Struct, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ from rdzv.node.agent.facts import (
 )
 from rdzv.node.agent.failures import backoff, classify
 from rdzv.node.agent.inprocess import survivors
-from rdzv.node.agent.membership import agreed_stop, seats, workers
+from rdzv.node.agent.membership import drains, seats, workers
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.rescue import sigterm, worker_news
@@ -130,7 +130,7 @@ def _of_live_workers(  # noqa: C901  one case for each fact
         case HangSuspected() | EvidenceCollected():
             return with_hang(agent, worker_group, fact)
         case StopPromised():
-            return agreed_stop.promised(worker_group, fact)
+            return drains.promised(worker_group, fact)
         case StopMissed() | StopPlanned():
             return sigterm.with_deadline(worker_group, fact, now)
         case StopSaved():  # they are now stopped as leftovers are, so their exit codes do not count

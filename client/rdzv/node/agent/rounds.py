@@ -8,16 +8,16 @@ from rdzv.node.agent.console import news
 from rdzv.node.agent.diagnosis import hangs
 from rdzv.node.agent.failures import bad_host, first_failure, verdicts
 from rdzv.node.agent.inprocess import late_seats, survivors
-from rdzv.node.agent.membership import agreed_stop, exits, offers, program, seats, services, signs, stopping
+from rdzv.node.agent.membership import drains, exits, offers, program, seats, services, signs, stopping
 from rdzv.node.agent.model import LoopPhase, WorkerGroup
 from rdzv.node.agent.rescue import last_step, resumes, sigterm
 from rdzv.node.agent.state import Agent, Step
 from rdzv.node.agent.work import busy, checkpoints, going_back
 
 
-def savable(agent: Agent) -> agreed_stop.Savable:
+def savable(agent: Agent) -> drains.Savable:
     """Return what the workers could save in a drain, as a plain value for membership."""
-    return agreed_stop.Savable(
+    return drains.Savable(
         may_rescue=sigterm.may_rescue(agent), has_step=agent.rescue.has_advanced, is_plain=agent.trains_plainly
     )
 
@@ -106,7 +106,7 @@ def _order_stop(agent: Agent, group: WorkerGroup, now: float) -> Step:
 
 def take_part_in_stop(agent: Agent, now: float) -> Step:
     """Do this node's next step in the agreed stop that the daemon wants, if there is one."""
-    return agreed_stop.take_part(agent, savable(agent))
+    return drains.take_part(agent, savable(agent))
 
 
 def keep_offer(agent: Agent, now: float) -> Step:

@@ -13,7 +13,7 @@ from rdzv.node.agent.console import causes
 from rdzv.node.agent.diagnosis import hangs, vitals
 from rdzv.node.agent.failures import backoff, bad_host, first_failure, gate, peers
 from rdzv.node.agent.inprocess import late_seats, survivors
-from rdzv.node.agent.membership import agreed_stop, exits, leaving, offers, signs
+from rdzv.node.agent.membership import drains, exits, leaving, offers, signs
 from rdzv.node.agent.model import Ended
 from rdzv.node.agent.orders import Order
 from rdzv.node.agent.preload import fall_back, warm_up
@@ -28,9 +28,9 @@ _DEADLINES: tuple[Rule, ...] = (
     leaving.give_up_daemon,
     leaving.give_up_waiting,
     leaving.give_up_barrier,
-    agreed_stop.adopt_drain,
-    agreed_stop.open_gate,
-    agreed_stop.give_up,
+    drains.adopt_drain,
+    drains.open_gate,
+    drains.give_up,
     sigterm.check_stop,
 )
 # Before the stop, because these can fail the round or end a pause, and begin the waits that delay a stop. Their lines
@@ -95,8 +95,8 @@ def wakes_at(agent: Agent) -> float | None:
     a time."""
     limits = (
         leaving.daemon_given_up_at(agent),
-        agreed_stop.gate_opens_at(agent),
-        agreed_stop.given_up_at(agent),
+        drains.gate_opens_at(agent),
+        drains.given_up_at(agent),
         sigterm.stop_checked_at(agent),
         survivors.due_at(agent),
         None if agent.rescue.goes_on else first_failure.due_at(agent),

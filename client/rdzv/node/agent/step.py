@@ -52,7 +52,7 @@ from rdzv.node.agent.facts import (
 )
 from rdzv.node.agent.failures import gate, peers
 from rdzv.node.agent.inprocess import late_seats, survivors
-from rdzv.node.agent.membership import agreed_stop, lease_end, leaving, offers, program, signs
+from rdzv.node.agent.membership import drains, lease_end, leaving, offers, program, signs
 from rdzv.node.agent.membership.lease_end import lease_ends, lease_ends_at, may_start
 from rdzv.node.agent.membership.leaving import PASSED_ON
 from rdzv.node.agent.membership.state import Away
@@ -148,7 +148,7 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
         case LeaveRequested():
             return survivors.adapt(leaving.requested(agent, fact), now)
         case DrainRequested():
-            return agreed_stop.drain(agent, fact, now, rounds.savable(agent))
+            return drains.drain(agent, fact, now, rounds.savable(agent))
         case LeaseEnds():
             return survivors.adapt(lease_end.apply(agent, fact, now), now)
         case PeerTried():

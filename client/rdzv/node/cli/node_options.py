@@ -15,7 +15,7 @@ from rdzv.net.arbiters import Arbiter, Etcd, Folder, Rendezvous
 from rdzv.net.credentials import certificate_warnings
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
-from rdzv.node.agent.diagnosis.limits import HangLimits
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, EntryPoint, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf

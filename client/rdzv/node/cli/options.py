@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Literal
 
-from rdzv.node.agent.diagnosis.limits import HangLimits
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.agent.failures import hardware
 from rdzv.node.cli import services
 from rdzv.node.cli.arguments import CommandLine, GivenText, UsageError, read

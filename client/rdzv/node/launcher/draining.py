@@ -1,6 +1,6 @@
 """Ask the workers for an agreed stop, and notice when this node is to be drained.
 
-See rdzv.node.agent.membership.agreed_stop.
+See rdzv.node.agent.membership.drains.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import rdzv
 from rdzv.bare.warm.preload.memory_file import memory_file
 from rdzv.net import interfaces
 from rdzv.node.agent import orders
-from rdzv.node.agent.diagnosis.limits import HangLimits
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.agent.model import Waiting
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health import infiniband

@@ -14,7 +14,7 @@ from functools import lru_cache
 from greenlet import getcurrent
 
 from rdzv.node.agent.facts import DrainRequested, TimePassed
-from rdzv.node.agent.membership.agreed_stop import GATE_S
+from rdzv.node.agent.membership.drains import GATE_S
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.step import Config, begin
 from rendezvousd.common.model import WorkerGroupPhase

@@ -15,7 +15,7 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.run import get_args_parser
 
 from rdzv.net.endpoints import Endpoint
-from rdzv.node.agent.diagnosis.limits import HangLimits
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.cli import numa
 from rdzv.node.cli.arguments import read
 from rdzv.node.cli.devices import DeviceError, count_devices

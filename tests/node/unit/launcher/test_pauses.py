@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from rdzv.node.agent.diagnosis.pauses import PauseWatch
+from rdzv.node.agent.diagnosis.pause_watch import PauseWatch
 from rdzv.node.launcher.watch import evidence
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.launcher.watch.pauses import PauseProbe

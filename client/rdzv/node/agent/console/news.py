@@ -9,7 +9,7 @@ from rdzv.node.agent.console import waits
 from rdzv.node.agent.diagnosis import vitals
 from rdzv.node.agent.failures import verdicts
 from rdzv.node.agent.line_kinds import LineKind
-from rdzv.node.agent.membership import agreed_stop, leaving
+from rdzv.node.agent.membership import drains, leaving
 from rdzv.node.agent.model import Assignment, DesiredState
 from rdzv.node.agent.orders import Exit, LogLine, Order, Topic
 from rdzv.node.agent.rescue import last_step
@@ -67,7 +67,7 @@ def of_absence(agent: Agent, store_until: float | None, now: float) -> Step:
         text = messages.away_after_success(away.text)
     elif agent.worker_lease is not None:
         text = messages.away_with_lease(away.text, agent.worker_lease.lease_s)
-    elif agent.rescue.goes_on or agreed_stop.gate_opens_at(agent) is not None:
+    elif agent.rescue.goes_on or drains.gate_opens_at(agent) is not None:
         text = messages.away_while_held(away.text)
     else:
         text = messages.away_while_training(away.text, leaving.daemon_loss_timeout_s(agent))

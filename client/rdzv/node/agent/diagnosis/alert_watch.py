@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits, WorkerReading
 from rdzv.node.agent.diagnosis.stages import ACTIVITY, TABLE, Limit, Sign, StageRow, WorkerStage
 from rendezvousd.common.alert_kinds import NO_FIRST_STEP, STALL
 from rendezvousd.common.vitals import Alert, Quiet, Stall

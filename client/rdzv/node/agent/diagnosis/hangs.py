@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits, WorkerReading
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.node.agent.failures import verdicts
 from rdzv.node.agent.model import WORKER_HUNG, Assignment, WorkerGroup

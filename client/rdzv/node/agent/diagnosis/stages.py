@@ -1,7 +1,7 @@
 """The table of the watcher: for each stage of a worker, its signs of life, its alert and its limit. Pure.
 
 The launcher's sampler finds the signs. `alert_watch.py` applies the first two columns to the workers of a node, and
-`limits.py` the third one to each worker. docs/reference/failure-rules.md has the same table for users.
+`hang_limits.py` the third one to each worker. docs/reference/failure-rules.md has the same table for users.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import LeaveRequested, LinkClosed, LoopChanged
 from rdzv.node.agent.inprocess.state import HeldStop
-from rdzv.node.agent.membership.agreed_stop import echo_left_s
+from rdzv.node.agent.membership.drains import echo_left_s
 from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, LoopPhase, WatchReason
 from rdzv.node.agent.orders import (
     Dismiss,

@@ -23,7 +23,7 @@ left_out.py     stops them if the arbiter shows a later round
 
 Further cases:
 
-agreed_stop.py  a drain: all workers stop at the same step
+drains.py       a drain: all workers stop at the same step
 services.py     a trainer's workers wait for the job's services
 program.py      all members must run the same script
 kept_store.py   a job with a store needs a daemon to record its end

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import LeaveRequested
 from rdzv.node.agent.line_kinds import LineKind
-from rdzv.node.agent.membership import agreed_stop, kept_store
+from rdzv.node.agent.membership import drains, kept_store
 from rdzv.node.agent.membership.state import Decided, M, Member
 from rdzv.node.agent.orders import KillNow, LogLine, Order, SignalWorkers, Topic
 
@@ -21,13 +21,13 @@ from rdzv.node.agent.orders import KillNow, LogLine, Order, SignalWorkers, Topic
 PASSED_ON = (signal.SIGUSR1, signal.SIGUSR2)
 
 
-def signalled(node: M, number: int, now: float, savable: agreed_stop.Savable) -> Decided[M]:
+def signalled(node: M, number: int, now: float, savable: drains.Savable) -> Decided[M]:
     """React to a signal: begin or continue a drain if it means one, pass SIGUSR1 and SIGUSR2 on to the workers, and
     leave the job after any other."""
-    if (drained := agreed_stop.signalled(node, number, now, savable)) is not None:
+    if (drained := drains.signalled(node, number, now, savable)) is not None:
         node, orders = drained
     elif number in PASSED_ON:
-        orders = [SignalWorkers(signal=number, after_s=agreed_stop.ECHO_S)]
+        orders = [SignalWorkers(signal=number, after_s=drains.ECHO_S)]
     else:
         node, orders = requested(node, LeaveRequested(signal=number, reason=messages.got(number)))
     return replace(node, signalled_at=now, got_sigterm=node.got_sigterm or number == signal.SIGTERM), orders

@@ -63,7 +63,7 @@ class Member(Struct, frozen=True, kw_only=True):
     signs: Signs = Signs()
     program: Program | None = None
 
-    # The way out: agreed_stop.py, leaving.py, exits.py
+    # The way out: drains.py, leaving.py, exits.py
     drain: DrainRequested | None = None
     drain_until: float = 0.0
     leaving: LeaveRequested | None = None

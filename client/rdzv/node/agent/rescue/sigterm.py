@@ -53,8 +53,8 @@ def check_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
 def with_deadline(group: WorkerGroup, fact: StopMissed | StopPlanned, now: float) -> WorkerGroup:
     """Update when a drain stops waiting for the agreed stop.
 
-    `StopPlanned` sets that time to now or to never. `StopMissed` ends the wait, except that a script with its own
-    handler of SIGTERM first gets the signal and time to save.
+    `StopPlanned` sets that time to now if its `holds` is true, and else to never. `StopMissed` ends the wait, except
+    that a script with its own handler of SIGTERM first gets the signal and time to save.
     """
     if isinstance(fact, StopPlanned):
         return replace(group, hold_at=now if fact.holds else math.inf, stop_checked=False)

@@ -15,7 +15,7 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node import messages
 from rdzv.node.agent import facts
-from rdzv.node.agent.diagnosis.limits import IdleTime
+from rdzv.node.agent.diagnosis.hang_limits import IdleTime
 from rdzv.node.agent.model import DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence
 from rdzv.node.launcher.watch import timeouts

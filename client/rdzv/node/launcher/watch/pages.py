@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from rdzv.compat import native
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent.diagnosis.limits import WorkerReading
+from rdzv.node.agent.diagnosis.hang_limits import WorkerReading
 from rdzv.node.agent.work.lost_steps import OptimizerCount
 from rdzv.node.launcher.watch.recorder import FlightRecorders
 from rdzv.node.processes.scratch import Scratch

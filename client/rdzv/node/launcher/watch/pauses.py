@@ -1,10 +1,10 @@
-"""Look at a worker that pauses, with the help of its own sampler. See `rdzv.node.agent.diagnosis.pauses`."""
+"""Look at a worker that pauses, with the help of its own sampler. See `rdzv.node.agent.diagnosis.pause_watch`."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.pauses import Look
+from rdzv.node.agent.diagnosis.pause_watch import Look
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.launcher.watch.recorder import QUICK_S
 from rdzv.node.launcher.watch.traffic import Traffic

@@ -19,7 +19,7 @@ from rdzv.bare import gloo_threads, proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.diagnosis.alert_watch import Sample
-from rdzv.node.agent.diagnosis.pauses import Look, PauseWatch
+from rdzv.node.agent.diagnosis.pause_watch import Look, PauseWatch
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.launcher.watch import timeouts
 from rdzv.node.launcher.watch.evidence import NoStack, py_spy

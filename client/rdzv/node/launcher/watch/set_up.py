@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from rdzv.node import messages
 from rdzv.node.agent import facts
-from rdzv.node.agent.diagnosis.limits import TICK_S, HangLimits, ProgressWatch
+from rdzv.node.agent.diagnosis.hang_limits import TICK_S, HangLimits, ProgressWatch
 from rdzv.node.agent.model import LoopPhase
 from rdzv.node.agent.state import Agent
 from rdzv.node.launcher.watch.pages import Pages

@@ -13,8 +13,8 @@ from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.agent.diagnosis import hangs, vitals
 from rdzv.node.agent.diagnosis.alert_watch import POLL_S
-from rdzv.node.agent.diagnosis.limits import TICK_S, BusyWatch, IdleTime, WorkerReading, all_save
-from rdzv.node.agent.diagnosis.pauses import HangWatch
+from rdzv.node.agent.diagnosis.hang_limits import TICK_S, BusyWatch, IdleTime, WorkerReading, all_save
+from rdzv.node.agent.diagnosis.pause_watch import HangWatch
 from rdzv.node.agent.model import LoopPhase, WatchReason, WorkerGroup
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.work import busy, going_back

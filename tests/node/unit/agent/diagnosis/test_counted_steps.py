@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.node.agent.diagnosis.limits import SAVE_S, TICK_S, HangLimits, WorkerReading
-from rdzv.node.agent.diagnosis.pauses import HangWatch, Look
+from rdzv.node.agent.diagnosis.hang_limits import SAVE_S, TICK_S, HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.pause_watch import HangWatch, Look
 
 pytestmark = pytest.mark.smoke
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from rdzv.node.agent.diagnosis.limits import (
+from rdzv.node.agent.diagnosis.hang_limits import (
     LEARNT_MIN_S,
     TICK_MAX_S,
     TICK_S,

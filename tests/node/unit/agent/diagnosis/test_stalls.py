@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.diagnosis.alert_watch import FAILS_WITHIN_S, POLL_S, AlertWatch, Sample
-from rdzv.node.agent.diagnosis.limits import HangLimits, WorkerReading
-from rdzv.node.agent.diagnosis.pauses import Look
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.pause_watch import Look
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.agent.work import lost_steps
 from rendezvousd.common.alert_kinds import NO_FIRST_STEP, STALL

@@ -9,7 +9,7 @@ import pytest
 
 from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.agent.diagnosis.alert_watch import AlertWatch, Sample
-from rdzv.node.agent.diagnosis.limits import HangLimits, ProgressWatch, WorkerReading
+from rdzv.node.agent.diagnosis.hang_limits import HangLimits, ProgressWatch, WorkerReading
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.node.agent.facts import Alerted, Measured, WorkerEnded
 from rdzv.node.agent.model import Ended, JobWork, Work

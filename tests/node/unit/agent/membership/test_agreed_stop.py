@@ -13,7 +13,7 @@ from rdzv.node.agent.facts import (
     TimePassed,
     WorkersGone,
 )
-from rdzv.node.agent.membership.agreed_stop import GATE_S, SLACK_S
+from rdzv.node.agent.membership.drains import GATE_S, SLACK_S
 from rdzv.node.agent.messages import WENT_ON
 from rdzv.node.agent.model import AgreedStop, Removed
 from rdzv.node.agent.orders import Exit, OpenGate, PrepareStop, Stop, StopAt

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rdzv.node.agent.diagnosis import hangs
-from rdzv.node.agent.diagnosis.limits import TICK_S, HangLimits, WorkerReading
-from rdzv.node.agent.diagnosis.pauses import HangWatch
+from rdzv.node.agent.diagnosis.hang_limits import TICK_S, HangLimits, WorkerReading
+from rdzv.node.agent.diagnosis.pause_watch import HangWatch
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,

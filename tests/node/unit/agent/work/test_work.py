@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.node.agent.diagnosis.limits import BusyWatch, HangLimits, ProgressWatch, WorkerReading, all_save
+from rdzv.node.agent.diagnosis.hang_limits import BusyWatch, HangLimits, ProgressWatch, WorkerReading, all_save
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,

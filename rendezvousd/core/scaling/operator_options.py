@@ -10,7 +10,7 @@ from rendezvousd.core.membership.admit import nnodes
 from rendezvousd.core.membership.breaking import give_up_surplus
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.scaling import decisions
-from rendezvousd.core.scaling.agreed_stop import want
+from rendezvousd.core.scaling.drains import want
 from rendezvousd.core.scaling.resize import has_surplus
 from rendezvousd.core.scaling.state import GrowthBackoff
 

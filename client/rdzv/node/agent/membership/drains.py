@@ -2,7 +2,7 @@
 
     drained, or told so by the daemon → PrepareStop → promise → StopAt → workers save their state and exit → DRAINED
 
-The daemon collects the promises, see rendezvousd.core.scaling.agreed_stop. While the workers wait for its answer,
+The daemon collects the promises, see rendezvousd.core.scaling.drains. While the workers wait for its answer,
 training stands. So they go on if no daemon answers for GATE_S.
 
 A SIGTERM usually follows the notice that a host is taken away. So the first one does not interrupt an agreed stop.

@@ -1,8 +1,8 @@
 """The default limit for hangs, which ends only a pause in which nothing moves (Pause with work). Pure.
 
-It applies under `--rescue` without `--hang-timeout`. `limits.py` has the usual limits, and this module extends them.
-It does the same for a `--hang-timeout` whose steps are counted by default.
-All times of a pause are seconds since the worker's last progress.
+It applies under `--rescue` without `--hang-timeout`. `hang_limits.py` has the usual limits, and this module extends
+them. It does the same for a `--hang-timeout` whose steps are counted by default. All times of a pause are seconds since
+the worker's last progress.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages
-from rdzv.node.agent.diagnosis import limits
-from rdzv.node.agent.diagnosis.limits import IdleTime, ProgressWatch, WorkerReading
+from rdzv.node.agent.diagnosis import hang_limits
+from rdzv.node.agent.diagnosis.hang_limits import IdleTime, ProgressWatch, WorkerReading
 from rdzv.node.agent.diagnosis.stages import Sign
 from rdzv.page.layout import CHECKPOINT, NO_STEP
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause, WorkerPause
@@ -179,7 +179,7 @@ class PauseWatch:
             return 0.0
         limit_s = self.usual_s
         if self.saves:
-            limit_s = max(limit_s, self._moved_s + limits.SAVE_S)
+            limit_s = max(limit_s, self._moved_s + hang_limits.SAVE_S)
         if self._has_long_limit:
             limit_s = max(limit_s, self._long_from_s + self.long_s)
         return limit_s
@@ -209,7 +209,7 @@ class PauseWatch:
 
 class CountedPause(PauseWatch):
     """A `PauseWatch` for a worker whose steps the launcher counts by itself, from its optimizer. Such a pause is a hang
-    only if nothing moves in it."""
+    only if the worker finishes no collective, reaches no new line, and reads or writes nothing."""
 
     @property
     def _interval_s(self) -> float:
@@ -226,7 +226,7 @@ class CountedPause(PauseWatch):
         Checked in tests/node/unit/agent/diagnosis/test_counted_steps.py.
         """
         moved_s = max(self._moved_s, self._ran_s)
-        limit_s = max(self.usual_s, limits.SAVE_S) if self.saves else self.usual_s
+        limit_s = max(self.usual_s, hang_limits.SAVE_S) if self.saves else self.usual_s
         is_still = self._looks >= LOOKS_MIN and self._looked_s >= moved_s + limit_s
         return not is_still and (moved_s > 0 or self.idle_s >= self.usual_s)
 
@@ -348,7 +348,7 @@ class HangWatch(ProgressWatch):
     def _end(self, rank: int, watch: PauseWatch, after: WorkerReading) -> None:
         """Note that the pause of `watch` has ended with the reading `after`. Its length raises later limits only once
         the training has really gone on."""
-        watch.idle_s += limits.TICK_S
+        watch.idle_s += hang_limits.TICK_S
         ended = self._ended.setdefault(rank, [])
         ended.append(watch)
         before = watch.reading
@@ -363,9 +363,13 @@ class HangWatch(ProgressWatch):
         that the job's last hang was only a long pause."""
         phase = passed.reading.phase
         seconds = math.ceil(self._longest.get(phase, 0.0))
-        harmless_s = limits.LEARNT_MIN_S / limits.LEARNT_FACTOR if phase else limits.RESCUE_MIN_S / limits.RESCUE_FACTOR
+        harmless_s = (
+            hang_limits.LEARNT_MIN_S / hang_limits.LEARNT_FACTOR
+            if phase
+            else hang_limits.RESCUE_MIN_S / hang_limits.RESCUE_FACTOR
+        )
         stopped = None
-        if passed.repeats is not None and passed.idle_s >= limits.RESCUE_MIN_S / 2:
+        if passed.repeats is not None and passed.idle_s >= hang_limits.RESCUE_MIN_S / 2:
             stopped = replace(passed.repeats, has_passed=True)
             seconds = max(seconds, math.ceil(passed.idle_s))  # also among the first steps, which otherwise do not count
         if stopped is not None or seconds > max(harmless_s, self.known.longest_s(phase)):

@@ -22,7 +22,7 @@ TICK_MAX_S = 3 * TICK_S
 # For --hang-timeout=auto. Undeclared checkpoints take minutes, and the first one is always the longest seen.
 LEARNT_MIN_S = 900.0
 LEARNT_FACTOR = 3
-# For --rescue without --hang-timeout. It can be short, because pauses.py extends it if anything moves.
+# For --rescue without --hang-timeout. It can be short, because pause_watch.py extends it if anything moves.
 RESCUE_MIN_S = 120.0
 RESCUE_FACTOR = 5
 SAVE_S = 900.0  # for a save in which nothing moves
