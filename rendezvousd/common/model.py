@@ -182,7 +182,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     collectives: tuple[Collective, ...] = ()
     answers: bool = False  # `collectives` is known
     no_stack: str = ""  # why `stack` is empty
-    is_awaited: bool = False  # others may wait for it until its own limit; see core.diagnosis.hang_excuses
+    is_awaited: bool = False  # others may wait for it until its own limit; see core.diagnosis.culprit_excuses
     steps: int = 0  # grows with its steps
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
     pause: WorkerPause | None = None  # None: `limit_s` is not the default of --rescue

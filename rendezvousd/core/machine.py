@@ -12,7 +12,7 @@ from rendezvousd.common.backports import assert_never
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED
 from rendezvousd.common.model import Outcome
 from rendezvousd.core import on_report
-from rendezvousd.core.diagnosis import descriptions, hangs
+from rendezvousd.core.diagnosis import descriptions, hang_checks
 from rendezvousd.core.diagnosis.ring import ring_of
 from rendezvousd.core.events import (
     CloseRequested,
@@ -79,7 +79,7 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
         case OptionsChanged():
             job = operator_options.change_options(job, event, now)
         case StacksRequested():
-            job = hangs.request(job, now)
+            job = hang_checks.request(job, now)
         case StoreFilled():
             job = decisions.note_store(job)
         case StoreFoundEmpty():
@@ -132,7 +132,7 @@ def _stop_round(job: Job, limits: Limits, now: float) -> Job:
 
     Each of these can end a membership, and phase 3 waits for the ends of all members.
     """
-    job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
+    job = silence.review_hang(job, hang_checks.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = notifier.settle(job)  # its loss may end a job that is being drained
     job = drains.advance(rescue.settle(job), limits, now)
     job = all_lost.release(all_lost.note_lost(job, now), now)  # the last node may just have left
@@ -228,7 +228,7 @@ def wakes_at(job: Job) -> float | None:
         resize.due_at(job),
         sealing.seal_due_at(job, shards.until_at(job)),
         worker_lease.due_at(job),
-        hangs.due_at(job),
+        hang_checks.due_at(job),
         bad_hosts.due_at(job),
         unfit.due_at(job),
         job.hold_until_at,

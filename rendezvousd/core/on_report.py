@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DRAINED
-from rendezvousd.core.diagnosis import hangs, service_output, vitals
+from rendezvousd.core.diagnosis import hang_checks, service_output, vitals
 from rendezvousd.core.failures import bad_hosts, late_seats, pauses, silence, unfit, verdicts
 from rendezvousd.core.identity import instances
 from rendezvousd.core.job import Job
@@ -90,7 +90,7 @@ def _apply_worker_group(job: Job, node: Node, before: WorkerGroupStatus | None, 
     group in its previous report. `leaves`: it reports that it leaves the job."""
     if node.worker_group is not None and member_ends.reports_on_seat(job, node):
         job = member_ends.note_failures(job, node, before, now)
-        job = job if node.spec.is_service else hangs.apply(job, node, node.worker_group, now)
+        job = job if node.spec.is_service else hang_checks.apply(job, node, node.worker_group, now)
     if (end := member_ends.end_of(job, node, leaves=leaves)) is None:
         return job
     if end is MembershipEnd.SUCCEEDED and node.spec.is_service:

@@ -6,7 +6,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import RoundUid
-from rendezvousd.core.diagnosis.hang_excuses import AwaitedWorker
+from rendezvousd.core.diagnosis.culprit_excuses import AwaitedWorker
 from rendezvousd.core.diagnosis.ring import Ring
 from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.cause import Cause

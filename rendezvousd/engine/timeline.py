@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Outcome, Resumed
-from rendezvousd.core.diagnosis import hangs
+from rendezvousd.core.diagnosis import hang_checks
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.rescue import rescued
@@ -122,7 +122,7 @@ def _weight(resumed: Resumed) -> tuple[bool, int, bool]:
 
 def _places(job: Job, round_: Round) -> tuple[Place, ...]:
     alike: dict[tuple[str, ...], list[tuple[int, str]]] = defaultdict(list)
-    for rank, (worker, seat) in sorted(hangs.evidence(job, round_).items()):
+    for rank, (worker, seat) in sorted(hang_checks.evidence(job, round_).items()):
         alike[worker.stack].append((rank, seat.name))
     rarest = sorted(alike.items(), key=lambda it: len(it[1]))
     kept = rarest if len(rarest) <= PLACES_MAX else [*rarest[: PLACES_MAX - 1], rarest[-1]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from rendezvousd.common.model import WorkerEvidence
-from rendezvousd.core.diagnosis import hangs
+from rendezvousd.core.diagnosis import hang_checks
 from rendezvousd.core.errors import NotRunning
 from rendezvousd.core.events import StacksRequested
 from rendezvousd.core.job import Job
@@ -21,11 +21,11 @@ POLL_S = 0.05
 async def get_stacks(engine: Engine, run_id: str) -> pb.GetStacksReply:
     """Ask all nodes, and return the replies by rank. Takes as long as a hang check. Raises NotRunning."""
     await engine.apply(run_id, StacksRequested())
-    due_at = engine.now() + hangs.REPLIES_S
+    due_at = engine.now() + hang_checks.REPLIES_S
     round_ = engine.job_entry(run_id).job.running
     while round_ is not None:
         if round_.hang_check.due_at is None:
-            found = hangs.evidence(engine.job_entry(run_id).job, round_)
+            found = hang_checks.evidence(engine.job_entry(run_id).job, round_)
             workers = [
                 pb.WorkerStack(node_name=seat.name, evidence=evidence_pb(it)) for _, (it, seat) in sorted(found.items())
             ]

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from rendezvousd.common.model import UNNAMED, WorkerEvidence
 from rendezvousd.common.stacks import raised_in
 from rendezvousd.core.diagnosis import places
+from rendezvousd.core.diagnosis.hang_checks import hung
 from rendezvousd.core.diagnosis.hang_culprit import Culprit
-from rendezvousd.core.diagnosis.hangs import hung
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.job import Examined, Job
 from rendezvousd.core.round import Round

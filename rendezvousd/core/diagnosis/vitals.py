@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rendezvousd.common.alert_kinds import AT_RISK
-from rendezvousd.core.diagnosis import alerts, hangs, quiet, slow_ranks, stalls
+from rendezvousd.core.diagnosis import alerts, hang_checks, quiet, slow_ranks, stalls
 from rendezvousd.core.diagnosis.state import StallState
 from rendezvousd.core.failures import bad_numbers
 from rendezvousd.core.job import Job
@@ -29,10 +29,10 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         return job
     if new.quiet != old.quiet:
         job = quiet.note(job, node, new.quiet)
-        job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
+        job = hang_checks.request(job, now) if alerts.of_round(job).wants_places else job
     if new.stall != old.stall:
         job = stalls.note(job, round_, node, new.stall, now)
-        job = hangs.request(job, now) if alerts.of_round(job).stall_state is StallState.FOUND else job
+        job = hang_checks.request(job, now) if alerts.of_round(job).stall_state is StallState.FOUND else job
     if new.is_at_risk != old.is_at_risk:
         job = alerts.renew(job, AT_RISK) if new.is_at_risk else alerts.end(job, AT_RISK)
     if new.speeds and new.speeds != old.speeds:

@@ -18,7 +18,7 @@ from rdzv.node.agent.diagnosis.hang_limits import TICK_S, HangLimits, ProgressWa
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import COUNTED, NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective
-from rendezvousd.core.diagnosis import hang_excuses
+from rendezvousd.core.diagnosis import culprit_excuses
 from rendezvousd.core.membership.cause import CauseKind
 from tests.support.job_sim import JobSim
 from tests.support.slow import HUNT, SEED
@@ -167,7 +167,11 @@ def test_hang_a_worker_that_goes_on_alone_with_phases_hides_no_hang(monkeypatch)
 
 @pytest.mark.parametrize(
     ("where", "name", "bug"),
-    [(hang_excuses, "_works", lambda *_: False), (hang_limits, "FIRST_STEPS_FACTOR", 1), (reporting, "FIRST_STEPS", 0)],
+    [
+        (culprit_excuses, "_works", lambda *_: False),
+        (hang_limits, "FIRST_STEPS_FACTOR", 1),
+        (reporting, "FIRST_STEPS", 0),
+    ],
 )
 def test_a_missing_excuse_is_found(monkeypatch, where, name, bug):
     monkeypatch.setattr(where, name, bug)

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from rendezvousd.core import machine, on_report
-from rendezvousd.core.diagnosis import hangs
+from rendezvousd.core.diagnosis import hang_checks
 from rendezvousd.core.failures import bad_hosts, culprits, root_cause, ruling, standing
 from rendezvousd.core.identity import founding
 from rendezvousd.core.membership import (
@@ -97,7 +97,7 @@ BY_HISTORIES: dict[str, Mutation] = {
         "not cause.kind.is_failure and cause.kind is not CauseKind.NODE_LOST",
     ),
     "a hang is decided before all nodes have replied": (
-        hangs.settle,
+        hang_checks.settle,
         "len(check.replies) < len(round_.seats)",
         "False",
     ),

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.common.model import Collective
-from rendezvousd.core.diagnosis.hangs import AGAIN_S, REPLIES_S, evidence
+from rendezvousd.core.diagnosis.hang_checks import AGAIN_S, REPLIES_S, evidence
 from rendezvousd.core.events import StacksRequested
 from rendezvousd.core.membership.cause import CauseKind
 from tests.support.job_sim import FakeNode, JobSim

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.core.diagnosis.hangs import REPLIES_S
+from rendezvousd.core.diagnosis.hang_checks import REPLIES_S
 from rendezvousd.core.persistence.slow_write import extend_waits
 from tests.support.job_sim import FakeNode, JobSim
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from rendezvousd.common.alert_kinds import LOADER
 from rendezvousd.common.model import HUNG, NO_PROGRESS, Hang, WorkerEvidence
 from rendezvousd.common.text import NAMES_MAX
-from rendezvousd.core.diagnosis import alerts, hang_excuses, places, quiet, stalls
+from rendezvousd.core.diagnosis import alerts, culprit_excuses, places, quiet, stalls
 from rendezvousd.core.diagnosis.hang_culprit import STOPPED, Culprit, find_culprit, is_complete
 from rendezvousd.core.exit_text import OPTIONS
 from rendezvousd.core.failures import pauses
@@ -131,10 +131,10 @@ def _end(job: Job, round_: Round, now: float) -> Job:
 def _excused(check: HangCheck, workers: list[WorkerEvidence], now: float) -> HangCheck | None:
     """Return a later hang check if the workers without progress may only be waiting for one that is busy in a long
     phase. None: nothing excuses them."""
-    before = hang_excuses.of_this_wait(workers, check.awaited, now)
-    workers = hang_excuses.with_missing(workers, before, now)
-    seen = hang_excuses.remember(workers, before, now)
-    left_s = hang_excuses.excuse_s(workers, before, seen)
+    before = culprit_excuses.of_this_wait(workers, check.awaited, now)
+    workers = culprit_excuses.with_missing(workers, before, now)
+    seen = culprit_excuses.remember(workers, before, now)
+    left_s = culprit_excuses.excuse_s(workers, before, seen)
     if left_s is None or any(it.process_state == STOPPED for it in workers):
         return None
     pause_s = min(max(AGAIN_S, max(it.idle_s for it in workers) / 4), AGAIN_MAX_S, left_s)
