@@ -34,9 +34,12 @@ class BadHost(Struct, frozen=True, kw_only=True):
     fault_chars: int = 0  # this many characters at the end of `reason` repeat the cause of a round
 
     @property
+    def heading(self) -> str:
+        return f"{host_of(self.node_name, self.machine)} {'is bad' if self.is_confirmed else 'may be bad'}: "
+
+    @property
     def text(self) -> str:
-        certainty = "is bad:" if self.is_confirmed else "may be bad:"
-        return f"{host_of(self.node_name, self.machine)} {certainty} {self.reason}"
+        return self.heading + self.reason
 
 
 class LostHost(Struct, frozen=True, kw_only=True):

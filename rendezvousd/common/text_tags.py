@@ -1,7 +1,7 @@
 """The beginnings of four texts, which the protocol has in place of fields.
 
 Daemons and launchers of 0.12 pass these texts on and compare their beginnings, so they must never be reworded. No
-other code may depend on a sentence of ours: tests/daemon/sim/test_scrambled.py checks that.
+other decision may depend on a sentence of ours. tests/daemon/sim/test_scrambled.py checks the daemon and the launcher.
 """
 
 STEPPING_ASIDE = "--rescue steps aside: "  # `Recap.unfit` and `Verdict.why`, if they concern all trainings of the job

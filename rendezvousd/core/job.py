@@ -85,7 +85,8 @@ class Job(Struct, frozen=True, kw_only=True):
     distrusted: Derived[frozenset[str]] = frozenset()  # health checks that keep no node from a seat
     retry_at: Transient[float | None] = None  # no round is sealed before the next try of an outage
 
-    # Each of these belongs to the folder with its name. Membership does not use them.
+    # Each of these belongs to the folder with its name. Membership reaches them only through `has_chaos` and
+    # `with_ending`.
     identity: JobIdentity = JobIdentity()
     failures: JobFailures = JobFailures()
     diagnosis: JobDiagnosis = JobDiagnosis()

@@ -279,6 +279,8 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
 def _add_parts(view: pb.JobView, job: Job) -> None:
     """Add the parts of the view's sentences that rdzvctl uses in its own."""
     view.explain_detail_at = detail_at(job, view.explain)
+    headings = tuple(case.verdict.heading for case in job.failures.hosts.cases)
+    view.alert_is_standing = any(alert.text.startswith(headings) for alert in view.alerts)
     if view.busy and (busy := busy_node(job)) is not None:
         view.busy_node = busy.name
     if (last := (job.round and job.round.cause) or job.last_cause) is not None and last.try_note:

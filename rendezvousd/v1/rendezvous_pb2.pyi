@@ -1163,9 +1163,11 @@ class NotPreloaded(google.protobuf.message.Message):
         package: builtins.str = ...,
         reason: builtins.str = ...,
         cost_ms: builtins.int = ...,
-        is_untested: builtins.bool = ...,
+        is_untested: builtins.bool | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cost_ms", b"cost_ms", "is_untested", b"is_untested", "package", b"package", "reason", b"reason"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_is_untested", b"_is_untested", "is_untested", b"is_untested"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_is_untested", b"_is_untested", "cost_ms", b"cost_ms", "is_untested", b"is_untested", "package", b"package", "reason", b"reason"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_is_untested", b"_is_untested"]) -> typing.Literal["is_untested"] | None: ...
 
 global___NotPreloaded = NotPreloaded
 
@@ -4965,6 +4967,7 @@ class JobView(google.protobuf.message.Message):
     EXPLAIN_DETAIL_AT_FIELD_NUMBER: builtins.int
     BUSY_NODE_FIELD_NUMBER: builtins.int
     TRIED_CAUSE_FIELD_NUMBER: builtins.int
+    ALERT_IS_STANDING_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
     checkpoint_age_ms: builtins.int
     awaits_save: builtins.str
@@ -5022,6 +5025,8 @@ class JobView(google.protobuf.message.Message):
     """the name of the node in `busy`"""
     tried_cause: builtins.str
     """the text of `break_cause` without what follows from it, if that round was a try of an outage"""
+    alert_is_standing: builtins.bool
+    """the alert "bad-node" says that a host is bad or may be, as `oddity` does"""
     report: builtins.str
     """for people: the path of the job's report, with its node; empty: no node has written one"""
     @property
@@ -5128,10 +5133,12 @@ class JobView(google.protobuf.message.Message):
         explain_detail_at: builtins.int = ...,
         busy_node: builtins.str = ...,
         tried_cause: builtins.str = ...,
+        alert_is_standing: builtins.bool | None = ...,
         report: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "alert_is_standing", b"alert_is_standing", "break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_alert_is_standing", b"_alert_is_standing"]) -> typing.Literal["alert_is_standing"] | None: ...
 
 global___JobView = JobView
 

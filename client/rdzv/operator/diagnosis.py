@@ -79,7 +79,8 @@ def why_job(facts: Facts) -> Diagnosis:
     if facts.job.recurring_error and found.topic in (Heading.WORKER, Heading.OUTAGE):
         found = _with_recurring_error(found, facts.job)
     standings = first_few([node.oddity for node in facts.nodes if node.is_suspect], "hosts may be bad")
-    alerts = [text for kind, text in facts.job.alerts.items() if not (standings and kind == BAD_NODE)]
+    repeated = BAD_NODE if standings and facts.job.alert_is_standing else ""
+    alerts = [text for kind, text in facts.job.alerts.items() if kind != repeated]
     trouble = facts.trouble if facts.backend == "local" else ""  # it stops no job
     report = f"its report is {facts.job.report}" if facts.job.report else ""
     more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings, trouble, report) if text)

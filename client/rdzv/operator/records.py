@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from rdzv.operator import earlier_wording
 from rdzv.operator.bottlenecks import RankTime
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
@@ -217,6 +218,7 @@ class Job(Struct, kw_only=True):
     explain_detail: str = ""  # `explain` without the number of the running round
     busy_node: str = ""  # the name of the node in `busy`
     tried_cause: str = ""  # why the last round broke, if it was a try of an outage
+    alert_is_standing: bool = False  # the alert "bad-node" says that a host is bad or may be
 
     @property
     def trainer_count(self) -> int:
@@ -295,6 +297,7 @@ DOCUMENTS: dict[str, Any] = {
 
 
 def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
+    earlier_wording.add_fields(view)
     spent = [
         TimeSpent(activity=ACTIVITIES[it.activity], after=CAUSES.get(it.cause, ""), seconds=it.ms / 1000)
         for it in view.time_spent
@@ -341,6 +344,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         busy_node=view.busy_node,
         explain_detail=view.explain[view.explain_detail_at :],
         tried_cause=view.tried_cause,
+        alert_is_standing=view.alert_is_standing,
         checkpoint=_checkpoint(view) if view.HasField("checkpoint") else None,
         awaits_save=view.awaits_save,
         went_back=view.went_back,
@@ -400,7 +404,7 @@ def event(it: pb.JobEvent) -> Event:
         text=it.text,
         round=it.round,
         node=it.node_name,
-        by=it.by,
+        by=earlier_wording.by(it),
         cause=CAUSES.get(it.cause, ""),
         restarts_used=it.restarts_used,
     )

@@ -15,6 +15,8 @@ _BY_CHAOS = " (after a fault of --chaos)"
 
 def with_fields(cause: StoredCause) -> StoredCause:
     """Return `cause` with `refused_step`, `try_note` and `by_chaos`, as far as its text and its note show them."""
+    if cause.try_note or cause.refused_step is not None or cause.by_chaos:
+        return cause  # a later release has stored it
     if step := _REFUSED_STEP.match(cause.text):
         cause = replace(cause, refused_step=int(step[1]))
     if notes := _TRY_NOTE.fullmatch(cause.note):

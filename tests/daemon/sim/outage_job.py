@@ -80,7 +80,7 @@ class Node:
     agent: object = None
     lines: list = field(default_factory=list)
     exit: object = None
-    seen: events.SeenEvents = field(default_factory=events.SeenEvents)
+    seen: events.NodeEventsSeen = field(default_factory=events.NodeEventsSeen)
     notified: list = field(default_factory=list)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from rdzv.net.arbiters import format_place
 from rdzv.net.endpoints import Endpoint
@@ -19,9 +18,6 @@ from rdzv.node.hosting.own_daemon import DaemonCommand, NotServing, OwnDaemon, a
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.processes import supervisor as processes
 from rdzv.node.processes.spawner_process import SpawnError
-
-if TYPE_CHECKING:
-    pass
 
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from rdzv.net.endpoints import is_loopback
 from rdzv.node import messages
@@ -13,9 +12,6 @@ from rdzv.node.hosting.loopback import hosts_alone
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
 from rendezvousd.common.model import WaitReason
-
-if TYPE_CHECKING:
-    pass
 
 LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
 LATE_S = 20.0  # the launchers of one allocation have started by then

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from typing import TYPE_CHECKING
 
 from rdzv.bare import proc_tree
 from rdzv.node import messages
@@ -14,9 +13,6 @@ from rdzv.node.agent.membership.leaving import PASSED_ON
 from rdzv.node.launcher import draining
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.parts import LauncherParts
-
-if TYPE_CHECKING:
-    pass
 
 # Under --wrap, a signal to all processes of the node arrives once directly, and again from each parent.
 SAME_SIGNAL_S = 1.0

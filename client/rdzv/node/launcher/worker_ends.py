@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from rdzv.node import messages
 from rdzv.node.agent import facts
@@ -11,9 +10,6 @@ from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.parts import LauncherParts
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes.stores import StoreServer
-
-if TYPE_CHECKING:
-    pass
 
 
 class WorkerEnds:

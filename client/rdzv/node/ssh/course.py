@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from rdzv.node.ssh.protocol import Fitness, HostFacts, JobIdentity, LauncherEnd, Running
+from rdzv.node.ssh.protocol import CommandJob, Fitness, HostFacts, LauncherEnd, Running
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 
 Reply: TypeAlias = Literal["answers", "refuses", "is silent"]
@@ -96,7 +96,7 @@ def refusal_code(verdicts: Sequence[Fitness], min_nodes: int) -> int:
     return RUN_AGAIN if sum(it.kind != "unfit" for it in verdicts) >= min_nodes else USAGE
 
 
-def how_to_close(job: JobIdentity) -> str:
+def how_to_close(job: CommandJob) -> str:
     return shlex.join(["rdzvctl", "close", f"--endpoint={job.place}", job.run_id])
 
 
@@ -128,7 +128,7 @@ class Begin(enum.Enum):
     UNKNOWN_SUCCEEDED = enum.auto()  # no host remembers which program has
 
 
-def begin(job: JobIdentity, hosts: Sequence[HostFacts], sight: JobSighting, script: str = "") -> Begin:
+def begin(job: CommandJob, hosts: Sequence[HostFacts], sight: JobSighting, script: str = "") -> Begin:
     """Return what the command does. `script`: the digest of its own copy; empty: it has none.
 
     Rule "One result": After a success, the same run id gives exit code 0 once, and only for the unchanged program.
@@ -161,7 +161,7 @@ def is_owner(verdicts: Mapping[str, Fitness]) -> bool:
     return next((host.has_claim for host in reached), True)
 
 
-def is_twin(other: Running, job: JobIdentity, folder: str, *, is_named: bool) -> bool:
+def is_twin(other: Running, job: CommandJob, folder: str, *, is_named: bool) -> bool:
     """Return whether the workers of an earlier command would write what those of this one write."""
     is_apart = is_named and other.job.run_id != job.run_id
     return other.job.digest == job.digest and other.folder == folder and not is_apart

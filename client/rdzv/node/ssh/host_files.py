@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from rdzv.node.ssh.protocol import JobIdentity, LauncherEnd
+from rdzv.node.ssh.protocol import CommandJob, LauncherEnd
 from rendezvousd.common.hints import escaped
 from rendezvousd.common.token_file import state_folder
 
@@ -27,7 +27,7 @@ CLOSE_S = 5.0
 class HostFiles:
     """The files of one node of one job. Hosts may share a home folder, so their names have the node's."""
 
-    def __init__(self, job: JobIdentity, node_name: str) -> None:
+    def __init__(self, job: CommandJob, node_name: str) -> None:
         self.folder = state_folder(os.environ) / "launchers"
         digest = hashlib.sha256(os.fsencode(f"{job.place} {job.key} {node_name}")).hexdigest()[:12]
         stem = f"{escaped(job.run_id)[:80]}.{escaped(node_name)[:80]}.{digest}"

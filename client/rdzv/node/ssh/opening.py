@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from rdzv.node.ssh import course, variables
 from rdzv.node.ssh.course import Begin
 from rdzv.node.ssh.plan import SshPlan
-from rdzv.node.ssh.protocol import HostFacts, JobIdentity, Running
+from rdzv.node.ssh.protocol import CommandJob, HostFacts, Running
 from rendezvousd.common.text import listed
 
 _AFTER_SUCCESS = {
@@ -74,7 +74,7 @@ def _leftover(other: Running, destination: str) -> str:
     return f"a launcher of job {other.job.run_id} still runs this script; to end it: {cure}"
 
 
-def refusal(begin: Begin, job: JobIdentity, hosts: Mapping[str, HostFacts]) -> str:
+def refusal(begin: Begin, job: CommandJob, hosts: Mapping[str, HostFacts]) -> str:
     """Return why the command neither starts nor follows the job."""
     if begin is Begin.SUCCEEDED:
         return f"job {job.run_id} has succeeded, so nothing starts; another run needs another --rdzv-id"
@@ -85,7 +85,7 @@ def refusal(begin: Begin, job: JobIdentity, hosts: Mapping[str, HostFacts]) -> s
     return f"job {job.run_id} runs {how}; give another --rdzv-id, or end it: {course.how_to_close(other)}"
 
 
-def lasting(begin: Begin, job: JobIdentity, hosts: Mapping[str, HostFacts]) -> list[str]:
+def lasting(begin: Begin, job: CommandJob, hosts: Mapping[str, HostFacts]) -> list[str]:
     """Return the lines about a job that outlives the command."""
     close = course.how_to_close(job)
     if begin is Begin.FOLLOW:

@@ -21,7 +21,7 @@ from rdzv.node.cli.rendezvous import with_place
 from rdzv.node.cli.values import as_name, as_nnodes
 from rdzv.node.output.stdio import PREFIX_TEMPLATE
 from rdzv.node.ssh.hosts import SshHost, parse_file, parse_list
-from rdzv.node.ssh.protocol import JobIdentity
+from rdzv.node.ssh.protocol import CommandJob
 from rdzv.node.ssh.variables import GPUS, ForwardedVariables, select
 from rendezvousd.common.text import listed
 from rendezvousd.common.text_files import read_text
@@ -51,7 +51,7 @@ class NodePlan:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SshPlan:
     options: Options  # only those that need no host to be read
-    job: JobIdentity
+    job: CommandJob
     is_named: bool  # the user has chosen its run id
     nodes: tuple[NodePlan, ...]
     folder: str
@@ -143,14 +143,14 @@ def _options(line: CommandLine, hosts: int, environ: Mapping[str, str]) -> Optio
     return options
 
 
-def _identity(options: Options, folder: str) -> JobIdentity:
+def _identity(options: Options, folder: str) -> CommandJob:
     place = format_place(options.arbiter or options.endpoints)
     name = options.training_script
     is_file = not options.module and not options.no_python
     entry = EntryPoint(
         "module" if options.module else "script" if is_file else "program", name, options.training_script_args
     )
-    return JobIdentity(
+    return CommandJob(
         run_id=options.run_id,
         key=options.run_id if place else f"ssh-{secrets.token_hex(8)}",
         place=place,
@@ -214,7 +214,7 @@ def _typed(line: CommandLine) -> list[str]:
     return words if line.flag("self_test") else [*words, "--", line.script, *line.script_args]
 
 
-def _own_variables(line: CommandLine, options: Options, job: JobIdentity, environ: Mapping[str, str]) -> dict[str, str]:
+def _own_variables(line: CommandLine, options: Options, job: CommandJob, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are settings of the launchers. Options from PET_ variables stay variables, because all
     users can read a command line."""
     passed = {ARGUMENTS[dest].environment: given for dest, given in line.given.items() if dest not in _OF_COMMAND}

@@ -38,7 +38,7 @@ BOOT = (
 )
 
 
-class JobIdentity(Struct, frozen=True, kw_only=True):
+class CommandJob(Struct, frozen=True, kw_only=True):
     """Which job a launcher belongs to, and what it runs."""
 
     run_id: str
@@ -51,7 +51,7 @@ class JobIdentity(Struct, frozen=True, kw_only=True):
 class TetherTask(Struct, frozen=True, kw_only=True):
     """What a tether has to check, and later to run."""
 
-    job: JobIdentity
+    job: CommandJob
     node_name: str
     claim: str  # the same for all commands that must not start their jobs side by side
     folder: str
@@ -92,7 +92,7 @@ class LinkCommand(Struct, frozen=True, kw_only=True):
 class ShimTask(Struct, frozen=True, kw_only=True):
     """What a shim has to run."""
 
-    job: JobIdentity
+    job: CommandJob
     node_name: str
     folder: str
     program: str  # see HostFacts
@@ -105,7 +105,7 @@ class ShimTask(Struct, frozen=True, kw_only=True):
 class Running(Struct, frozen=True, kw_only=True, tag=True):
     """The first message of a shim to each process that connects."""
 
-    job: JobIdentity
+    job: CommandJob
     node_name: str
     pid: int  # of the launcher
     folder: str = ""  # in which it works; empty: it has ended, and the shim only has output left
@@ -114,7 +114,7 @@ class Running(Struct, frozen=True, kw_only=True, tag=True):
 class LauncherEnd(Struct, frozen=True, kw_only=True, tag="Ended"):
     """How a launcher has ended. It is also stored on its host."""
 
-    job: JobIdentity
+    job: CommandJob
     code: int  # negative after a signal
     unix_s: float = 0.0
     is_outcome: bool = False  # the code is the job's, not only this node's

@@ -33,7 +33,7 @@ from rdzv.node.ssh.backlog import Backlog
 from rdzv.node.ssh.host_files import BoundedLog, HostFiles
 from rdzv.node.ssh.protocol import (
     SILENT_S,
-    JobIdentity,
+    CommandJob,
     LauncherEnd,
     LinkCommand,
     Running,
@@ -62,7 +62,7 @@ def socket_prefix() -> str:
     return f"rdzv-shim-{os.getuid()}-"
 
 
-def socket_name(job: JobIdentity, node_name: str) -> str:
+def socket_name(job: CommandJob, node_name: str) -> str:
     return socket_prefix() + hashlib.sha256(os.fsencode(f"{job.key} {node_name}")).hexdigest()[:32]
 
 

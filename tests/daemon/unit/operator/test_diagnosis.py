@@ -217,7 +217,9 @@ def test_a_job_that_has_replaced_a_suspect_runs_and_both_answers_have_its_standi
     suspect = msgspec.structs.replace(node("b", state), oddity=oddity, is_suspect=True)
     older = {"bad-node": "host b may be bad: it alone has broken 2 rounds"}
     explain = "the round is full" if state == "spare" else ""
-    found = after_two_failures([node("a", "running"), suspect], alerts=older, round_nodes=4, spares_explain=explain)
+    found = after_two_failures(
+        [node("a", "running"), suspect], alerts=older, alert_is_standing=True, round_nodes=4, spares_explain=explain
+    )
     assert why_job(found).text.startswith("job runs")
     for answer in why_job(found), why_node(found, "b"):
         assert answer.text.endswith("Host b may be bad: it alone has broken 3 rounds.")

@@ -15,10 +15,10 @@ from rdzv.node.ssh.course import (
     problems,
     refusal_code,
 )
-from rdzv.node.ssh.protocol import Fitness, HostFacts, JobIdentity, LauncherEnd, Running
+from rdzv.node.ssh.protocol import CommandJob, Fitness, HostFacts, LauncherEnd, Running
 
-JOB = JobIdentity(run_id="j", key="j", place="head:29400", script="/train.py", digest="1")
-OTHER = JobIdentity(run_id="j", key="j", place="head:29400", script="/train.py", digest="2")
+JOB = CommandJob(run_id="j", key="j", place="head:29400", script="/train.py", digest="1")
+OTHER = CommandJob(run_id="j", key="j", place="head:29400", script="/train.py", digest="2")
 LIVE = JobSighting(tag="t", nodes=frozenset("a"))
 
 

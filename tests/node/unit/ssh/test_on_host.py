@@ -8,9 +8,9 @@ from rdzv.node.ssh.backlog import Backlog
 from rdzv.node.ssh.daemons import page_url
 from rdzv.node.ssh.host_check import logind_kills
 from rdzv.node.ssh.host_files import BoundedLog, HostFiles
-from rdzv.node.ssh.protocol import JobIdentity, LauncherEnd, WorkerBytes
+from rdzv.node.ssh.protocol import CommandJob, LauncherEnd, WorkerBytes
 
-JOB = JobIdentity(run_id="a/b", key="a/b", place="head:29400", script="/train.py", digest="1")
+JOB = CommandJob(run_id="a/b", key="a/b", place="head:29400", script="/train.py", digest="1")
 
 
 @pytest.fixture

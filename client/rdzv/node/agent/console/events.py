@@ -14,14 +14,14 @@ from rendezvousd.common import notices
 from rendezvousd.common.notices import END, HookEvent
 
 
-class SeenEvents(Struct, frozen=True):
+class NodeEventsSeen(Struct, frozen=True):
     """The events of the job that this launcher has already found, so that `find` returns each only once."""
 
     known: notices.SeenEvents = notices.SeenEvents()
     outage_round: int | None = None  # the last try of an outage
 
 
-def find(seen: SeenEvents, agent: Agent, now: float) -> tuple[SeenEvents, list[HookEvent]]:
+def find(seen: NodeEventsSeen, agent: Agent, now: float) -> tuple[NodeEventsSeen, list[HookEvent]]:
     """Return the updated `seen`, and the events for `--on-event` that are new in `agent`: those of hosts and alerts,
     and the beginning of an outage."""
     known, events = notices.find(seen.known, agent.hosts, agent.diagnosis.alerts_printed, now)
@@ -36,7 +36,7 @@ def find(seen: SeenEvents, agent: Agent, now: float) -> tuple[SeenEvents, list[H
         agent.remembered.verdict.is_try and agent.remembered.verdict.was_free
     ):
         outage_round = None
-    return SeenEvents(known, outage_round), events
+    return NodeEventsSeen(known, outage_round), events
 
 
 def of_exit(agent: Agent, end: Exit) -> HookEvent | None:

@@ -36,7 +36,7 @@ class Notifier:
         self._command = EventCommand(options.on_event, environ, supervisor, warn) if options.on_event else None
         self._file = BadHostsFile(options.bad_hosts_file, warn) if options.bad_hosts_file else None
         self._sending: asyncio.Task[None] | None = None
-        self._seen = events.SeenEvents()
+        self._seen = events.NodeEventsSeen()
 
     async def start(self) -> str:
         """Return why the file lists this host. Empty: it does not."""

@@ -37,7 +37,7 @@ def causes(page: dict[str, Any] | None, end: Exit) -> SummarySection:
         return SummarySection("Causes", "The daemon was lost, and with it the history of the job.", items)
     # Only the events outlive a failover.
     texts = {
-        number: text[more[2] if more[2:] else 0 :]  # a daemon of 0.12 does not send where the cause begins
+        number: text[more[2] :] if more[2:] else text.partition(" broke: ")[2]  # the wording of a daemon of 0.12
         for _, _, kind, number, text, *more in page["events"]
         if kind == "round broke"
     }

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.smoke
 
 def test_each_silent_host_is_named_once():
     agent = AgentSim().running().agent.with_diagnosis(alerts_printed=(Alert(SILENCE, "node b is silent", 1),))
-    seen = events.SeenEvents()
+    seen = events.NodeEventsSeen()
     named = []
     for silent in (("b",), ("b",), ("b", "c"), ("c",)):
         desired = replace(agent.desired_state, work=JobWork(hosts=Hosts(silent=silent)))
