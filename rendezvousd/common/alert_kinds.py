@@ -1,6 +1,6 @@
 """The registry of all kinds of alerts. The protocol, the metrics and `--on-event` spell a kind as it is named here.
 
-`make docs` writes the table at the end of docs/reference/failure-rules.md from it, so the links are relative to that.
+`make docs` writes the table at the end of docs/reference/failure-rules.md from it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ class AlertKind(Struct, frozen=True):
     """What an alert names, and how the daemon treats it."""
 
     names: str  # for the manual
+    page: str = ""  # of the manual, with the details
     of_round: bool = False  # it applies only while its round runs
     of_leader: bool = False  # only the leader that has raised it would notice its end, so the next one raises it anew
     notifies: bool = True  # it runs `--on-event` with the kind "alert"
@@ -20,25 +21,37 @@ class AlertKind(Struct, frozen=True):
 KINDS: dict[str, AlertKind] = {}
 
 
-def _add(kind: str, names: str, **flags: bool) -> str:
-    KINDS[kind] = AlertKind(names, **flags)
+def _add(kind: str, names: str, page: str = "", **flags: bool) -> str:
+    KINDS[kind] = AlertKind(names, page, **flags)
     return kind
 
 
 # No progress
 NO_FIRST_STEP = _add("no-first-step", "where each rank waits before its first step", of_round=True, of_leader=True)
 NO_EXIT = _add("no-exit", "where each rank waits after its last step", of_round=True, of_leader=True)
-LONG_PAUSE = _add("long-pause", "a rank that [makes no progress, but may work](#limits-for-hangs)", of_round=True)
-STALL = _add("stall", "the line of each rank in a [stall](#stalls)", of_round=True, of_leader=True)
+LONG_PAUSE = _add(
+    "long-pause",
+    "a rank that makes no progress, but may work",
+    "reference/failure-rules.md#limits-for-hangs",
+    of_round=True,
+)
+STALL = _add(
+    "stall", "the line of each rank in a stall", "reference/failure-rules.md#stalls", of_round=True, of_leader=True
+)
 STALL_OVER = _add("stall-over", "the end of a stall", notifies=False)
-WAIT = _add("wait", "the line of each rank in a stall that [a restart would not end](#stalls)", of_round=True)
+WAIT = _add(
+    "wait",
+    "the line of each rank in a stall that a restart would not end",
+    "reference/failure-rules.md#stalls",
+    of_round=True,
+)
 LOADER = _add("loader", "a DataLoader worker that hangs or has crashed")
 SLOW_RANK = _add("slow-rank", "a straggler", of_round=True)
 
 # Checkpoints
-LOST_STEPS = _add("lost-steps", "a restart that has [gone back](#lost-steps)")
+LOST_STEPS = _add("lost-steps", "a restart that has gone back", "reference/failure-rules.md#lost-steps")
 RESUME_FAILED = _add(
-    "resume-failed", "a [checkpoint that cannot be loaded](../frameworks/checkpoints.md#when-a-resume-fails)"
+    "resume-failed", "a checkpoint that cannot be loaded", "frameworks/checkpoints.md#when-a-resume-fails"
 )
 SAVE_FAILED = _add("save-failed", "a save that has found no space")
 CHECKPOINT = _add("checkpoint", "a checkpoint that only some nodes have, or a saved step that cannot be read")
@@ -51,21 +64,22 @@ GPU_MEMORY = _add("gpu-memory", "the other processes on a GPU that is out of mem
 SHARED_MEMORY = _add("shared-memory", "a full `/dev/shm`")
 
 # Nodes
-NETWORK = _add("network", "a [fault of the workers' path](../troubleshooting/job-does-not-start.md#the-workers-path)")
+NETWORK = _add("network", "a fault of the workers' path", "troubleshooting/job-does-not-start.md#the-workers-path")
 NODES_DIFFER = _add("nodes-differ", "the versions, scripts or variables in which nodes differ")
 JOB_SIZE = _add("job-size", "a job that has fewer nodes than were started, unless it has `--no-size-warning`")
 SILENCE = _add(
     "silence",
-    "a [silent node](../concepts/failure-detection.md), which `--on-event` gets as `lost-host`",
+    "a silent node, which `--on-event` gets as `lost-host`",
+    "concepts/failure-detection.md",
     of_round=True,
     of_leader=True,
     notifies=False,
 )
 SILENCE_OVER = _add("silence-over", "the return of a silent node", notifies=False)
 # The alert about a mere suspect does notify; see notices.py.
-BAD_NODE = _add("bad-node", "a suspected, a [bad](../clusters/bad-hosts.md) or a cleared host", notifies=False)
+BAD_NODE = _add("bad-node", "a suspected, a bad or a cleared host", "clusters/bad-hosts.md", notifies=False)
 SET_UP = _add("set-up", "a worker that has failed before it rejoined, with `--late-seats`", of_round=True)
-SERVICE_ENDED = _add("service-ended", "a [service](../concepts/services.md) that has exited with 0", of_round=True)
+SERVICE_ENDED = _add("service-ended", "a service that has exited with 0", "concepts/services.md", of_round=True)
 SERVICE_STATE = _add(
     "service-state", "where a service listens, and its last lines, while the trainers stand still", of_round=True
 )
@@ -78,12 +92,13 @@ SCALER = _add("scaler", "a `GradScaler` that skips every update")
 HEALED = _add("healed", "a step that was finite in a later try, or a restart that is given back because no rank hung")
 
 # --rescue
-STEPS_ASIDE = _add("steps-aside", "why a restart [does not resume](../rescue/overview.md#when-it-steps-aside)")
-RESUME_DIFFERS = _add("resume-differs", "a [repeated step that differs](../rescue/messages.md#the-resume-differs)")
-NEW_FOLDER = _add("new-folder", "[both output folders](../rescue/rules.md#a-set-up-that-differs) of a run")
+STEPS_ASIDE = _add("steps-aside", "why a restart does not resume", "rescue/overview.md#when-it-steps-aside")
+RESUME_DIFFERS = _add("resume-differs", "a repeated step that differs", "rescue/messages.md#the-resume-differs")
+NEW_FOLDER = _add("new-folder", "both output folders of a run", "rescue/rules.md#a-set-up-that-differs")
 AT_RISK = _add(
     "at-risk",
-    "a failure that would [cost more than estimated](../rescue/costs.md#what-a-failure-costs), or a rescue that is off",
+    "a failure that would cost more than estimated, or a rescue that is off",
+    "rescue/costs.md#what-a-failure-costs",
     of_round=True,
     of_leader=True,
 )

@@ -1,6 +1,7 @@
 """No decision, exit code or event depends on the wording of our own sentences."""
 
 import ast
+import os
 import subprocess
 import sys
 
@@ -14,7 +15,8 @@ FIRSTS = (7, 1_000_100, 2_000_100, 3_000_100, 4_000_100, 5_000_100, 733_000_000,
 
 def decisions(wording, seeds):
     command = [sys.executable, "-m", "tests.sim.world.scrambled", wording, *map(str, seeds)]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    env = {**os.environ, "PYTHONHASHSEED": "1"}  # the order of the nodes decides which one an explanation names
+    return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=True)
 
 
 @pytest.mark.parametrize("count", [2, pytest.param(25, marks=pytest.mark.slow)])

@@ -141,7 +141,10 @@ def failure_rules() -> str:
     """Return docs/reference/failure-rules.md, whose last section comes from the registry of alerts."""
     heading = "## All alerts\n"
     before = (ROOT / "docs/reference/failure-rules.md").read_text(encoding="utf-8").partition(heading)[0]
-    rows = (f"| `{name}` | {kind.names} | {'yes' if kind.notifies else 'no'} |\n" for name, kind in KINDS.items())
+    rows = []
+    for name, kind in KINDS.items():
+        label = f"[`{name}`](../{kind.page})" if kind.page else f"`{name}`"
+        rows.append(f"| {label} | {kind.names} | {'yes' if kind.notifies else 'no'} |\n")
     return (
         f"{before}{heading}\n{MADE}\n\n"
         "The kind is a label of the metric `rendezvousd_alerts_total`. The last column says whether `--on-event` gets"
