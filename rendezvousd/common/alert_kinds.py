@@ -13,6 +13,7 @@ class AlertKind(Struct, frozen=True):
 
     names: str  # for the manual
     page: str = ""  # of the manual, with the details
+    section: str = ""  # of that page
     of_round: bool = False  # it applies only while its round runs
     of_leader: bool = False  # only the leader that has raised it would notice its end, so the next one raises it anew
     notifies: bool = True  # it runs `--on-event` with the kind "alert"
@@ -21,8 +22,8 @@ class AlertKind(Struct, frozen=True):
 KINDS: dict[str, AlertKind] = {}
 
 
-def _add(kind: str, names: str, page: str = "", **flags: bool) -> str:
-    KINDS[kind] = AlertKind(names, page, **flags)
+def _add(kind: str, names: str, page: str = "", section: str = "", **flags: bool) -> str:
+    KINDS[kind] = AlertKind(names, page, section, **flags)
     return kind
 
 
@@ -32,26 +33,28 @@ NO_EXIT = _add("no-exit", "where each rank waits after its last step", of_round=
 LONG_PAUSE = _add(
     "long-pause",
     "a rank that makes no progress, but may work",
-    "reference/failure-rules.md#limits-for-hangs",
+    "reference/failure-rules.md",
+    "limits-for-hangs",
     of_round=True,
 )
 STALL = _add(
-    "stall", "the line of each rank in a stall", "reference/failure-rules.md#stalls", of_round=True, of_leader=True
+    "stall", "the line of each rank in a stall", "reference/failure-rules.md", "stalls", of_round=True, of_leader=True
 )
 STALL_OVER = _add("stall-over", "the end of a stall", notifies=False)
 WAIT = _add(
     "wait",
     "the line of each rank in a stall that a restart would not end",
-    "reference/failure-rules.md#stalls",
+    "reference/failure-rules.md",
+    "stalls",
     of_round=True,
 )
 LOADER = _add("loader", "a DataLoader worker that hangs or has crashed")
 SLOW_RANK = _add("slow-rank", "a straggler", of_round=True)
 
 # Checkpoints
-LOST_STEPS = _add("lost-steps", "a restart that has gone back", "reference/failure-rules.md#lost-steps")
+LOST_STEPS = _add("lost-steps", "a restart that has gone back", "reference/failure-rules.md", "lost-steps")
 RESUME_FAILED = _add(
-    "resume-failed", "a checkpoint that cannot be loaded", "frameworks/checkpoints.md#when-a-resume-fails"
+    "resume-failed", "a checkpoint that cannot be loaded", "frameworks/checkpoints.md", "when-a-resume-fails"
 )
 SAVE_FAILED = _add("save-failed", "a save that has found no space")
 CHECKPOINT = _add("checkpoint", "a checkpoint that only some nodes have, or a saved step that cannot be read")
@@ -64,7 +67,7 @@ GPU_MEMORY = _add("gpu-memory", "the other processes on a GPU that is out of mem
 SHARED_MEMORY = _add("shared-memory", "a full `/dev/shm`")
 
 # Nodes
-NETWORK = _add("network", "a fault of the workers' path", "troubleshooting/job-does-not-start.md#the-workers-path")
+NETWORK = _add("network", "a fault of the workers' path", "troubleshooting/job-does-not-start.md", "the-workers-path")
 NODES_DIFFER = _add("nodes-differ", "the versions, scripts or variables in which nodes differ")
 JOB_SIZE = _add("job-size", "a job that has fewer nodes than were started, unless it has `--no-size-warning`")
 SILENCE = _add(
@@ -92,13 +95,14 @@ SCALER = _add("scaler", "a `GradScaler` that skips every update")
 HEALED = _add("healed", "a step that was finite in a later try, or a restart that is given back because no rank hung")
 
 # --rescue
-STEPS_ASIDE = _add("steps-aside", "why a restart does not resume", "rescue/overview.md#when-it-steps-aside")
-RESUME_DIFFERS = _add("resume-differs", "a repeated step that differs", "rescue/messages.md#the-resume-differs")
-NEW_FOLDER = _add("new-folder", "both output folders of a run", "rescue/rules.md#a-set-up-that-differs")
+STEPS_ASIDE = _add("steps-aside", "why a restart does not resume", "rescue/overview.md", "when-it-steps-aside")
+RESUME_DIFFERS = _add("resume-differs", "a repeated step that differs", "rescue/messages.md", "the-resume-differs")
+NEW_FOLDER = _add("new-folder", "both output folders of a run", "rescue/rules.md", "a-set-up-that-differs")
 AT_RISK = _add(
     "at-risk",
     "a failure that would cost more than estimated, or a rescue that is off",
-    "rescue/costs.md#what-a-failure-costs",
+    "rescue/costs.md",
+    "what-a-failure-costs",
     of_round=True,
     of_leader=True,
 )

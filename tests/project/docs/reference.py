@@ -143,7 +143,8 @@ def failure_rules() -> str:
     before = (ROOT / "docs/reference/failure-rules.md").read_text(encoding="utf-8").partition(heading)[0]
     rows = []
     for name, kind in KINDS.items():
-        label = f"[`{name}`](../{kind.page})" if kind.page else f"`{name}`"
+        target = f"../{kind.page}#{kind.section}".rstrip("#")
+        label = f"[`{name}`]({target})" if kind.page else f"`{name}`"
         rows.append(f"| {label} | {kind.names} | {'yes' if kind.notifies else 'no'} |\n")
     return (
         f"{before}{heading}\n{MADE}\n\n"
