@@ -25,6 +25,7 @@ OPTIONS = {
     "lease_s": "lease",
     "short_round_s": "short_round",
 }
+_NOT_SET = "not set"
 
 
 def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:
@@ -99,7 +100,7 @@ def disagreement(job: JobSpec, node: JobSpec) -> str:
         ("--max-restarts", job.max_restarts, node.max_restarts),
         ("--on-daemon-loss", job.on_daemon_loss.value, node.on_daemon_loss.value),
         ("--node-multiple", job.node_multiple, node.node_multiple),
-        ("--segment-size", job.segment_size or "not set", node.segment_size or "not set"),
+        ("--segment-size", job.segment_size or _NOT_SET, node.segment_size or _NOT_SET),
         ("grow", job.grow.value, node.grow.value),
     ):
         if ours != theirs:
