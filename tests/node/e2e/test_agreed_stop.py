@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 
@@ -128,7 +129,8 @@ def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(
     steps = len(jobs.progress(event="step"))
     jobs.until(lambda: len(jobs.progress(event="step")) > steps + 20, "the loader goes on")
     for process in others:
-        process.terminate()
+        with contextlib.suppress(psutil.NoSuchProcess):  # a helper may have ended meanwhile
+            process.terminate()
     a.send(signal.SIGTERM)
     assert a.ends() == DRAINED
     assert a.printed("^job drained: node .* is drained: got SIGTERM$")
