@@ -239,7 +239,7 @@ BUGS: dict[str, Bug] = {
         118, recover.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
     ),
     "a straggler stops a round that runs": _bug(
-        98,
+        17,
         recover.merge_watermark,
         "learning = job.running is None or now < job.spec.timing.recovery_max_s or is_sole_member(report)",
         "learning = True",
