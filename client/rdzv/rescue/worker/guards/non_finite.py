@@ -2,8 +2,7 @@
 
 It hooks into the optimizers themselves, after all hooks of the script. So it never sees an update that a GradScaler,
 DeepSpeed or the script skips, or gradients that they repair. It makes no collective: each worker reports to its
-launcher, and rendezvousd.core.failures.bad_numbers decides. In the retry, rdzv.rescue.worker.guards.divergence takes
-over.
+launcher, and rendezvousd.core.failures.bad_numbers decides. rdzv.rescue.worker.guards.divergence guards the retry.
 """
 
 from __future__ import annotations
