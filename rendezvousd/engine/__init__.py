@@ -4,6 +4,7 @@ actor.py        the main loop: applies events, stores the job, and replies
 node_leases.py  the clock, and the table that heartbeats renew
 losses.py       turns an expired lease into the event of a lost node
 pulse.py        sums up the heartbeats of a job while a member is silent
+timers.py       finds the jobs with a timer that is due
 delivery.py     which node is sent what, and when
 founder.py      finds the job of a reporting node, or founds one
 waiting.py      nodes that wait for the end of another job with their run id

@@ -39,7 +39,7 @@ from rendezvousd.engine import losses
 from rendezvousd.engine.cordons import Cordons
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry
-from rendezvousd.engine.faults import Faults
+from rendezvousd.engine.faults import Faults, not_done
 from rendezvousd.engine.founder import Founder
 from rendezvousd.engine.history import History, with_end_time
 from rendezvousd.engine.job_limit import JobLimit, next_look_at
@@ -48,6 +48,7 @@ from rendezvousd.engine.namespaces import Lifetimes, Namespaces
 from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
 from rendezvousd.engine.pulse import next_pulse_at, take_pulse
 from rendezvousd.engine.successors import Successors
+from rendezvousd.engine.timers import Timers
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
 log = logging.getLogger("rendezvousd.engine")
@@ -76,6 +77,7 @@ class Engine:
         self._leases = self.leases = NodeLeases(timing)
         self._delivery = Delivery(self._clock, self._leases, timing, limits)
         self.job_entries: dict[str, JobEntry] = {}
+        self._timers = Timers(self.job_entries)
         self._serving: set[str] = set()  # jobs with a fold or a write in progress; new envelopes for them wait
         self._founding: set[str] = set()  # those of them whose write is the first one of a new job
         self._waiting = WaitingNodes()
@@ -273,7 +275,7 @@ class Engine:
         self.job_entry(run_id)
         self._faults.check(run_id)
         if self._over:
-            raise _not_done()
+            raise not_done()
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pending_calls.add(done)
         try:
@@ -320,7 +322,7 @@ class Engine:
             self._over = True
             for done in self._pending_calls:
                 if not done.done():
-                    done.set_exception(_not_done())
+                    done.set_exception(not_done())
             for job_entry in self.job_entries.values():
                 for watcher in job_entry.watchers:
                     watcher.set()
@@ -348,7 +350,7 @@ class Engine:
                         self.fail(run_id, "was checked for waiting nodes", error)
 
     def _run_timers(self, now: float) -> None:
-        for job_entry in list(self.job_entries.values()):
+        for job_entry in self._timers.due(now):
             if now >= job_entry.pulse_at and job_entry.job.failures.silence.nodes:
                 self._take_pulse(job_entry, now)
             if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
@@ -410,6 +412,7 @@ class Engine:
                 job = self._fold(run_id, piece)
                 if job is not None:
                     await self._commit(job, piece)
+                    self._timers.changed()
                 for envelope in piece:
                     if envelope.done is not None and not envelope.done.done():  # the caller may have cancelled
                         envelope.done.set_result(None)
@@ -591,8 +594,3 @@ class Engine:
         for listener in self.on_forget:
             listener(job)
         self.history.forget(job)
-
-
-def _not_done() -> NotLeader:
-    """Return a new exception for each caller."""
-    return NotLeader("the daemon stopped serving before this was durable; check the job, and try again")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from rendezvousd.core.errors import NotServed
+from rendezvousd.core.errors import NotLeader, NotServed
 from rendezvousd.core.events import Event
 from rendezvousd.engine.delivery import Envelope, JobEntry
 from rendezvousd.engine.node_leases import NodeLeases
@@ -79,3 +79,8 @@ class Faults:
 
 def _shown(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"[:TEXT_MAX]
+
+
+def not_done() -> NotLeader:
+    """Return the error for a call that the end of the term has cut off. Each caller gets a new one."""
+    return NotLeader("the daemon stopped serving before this was durable; check the job, and try again")

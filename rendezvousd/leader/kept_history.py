@@ -246,7 +246,7 @@ def _version(history: JobHistory) -> object:
     """Return a value that changes whenever a history must be written."""
     tally = None if history.corrections.round is None else history.corrections.round.tally
     minutes = None if tally is None else tally.span_s // TALLY_S
-    return history.seq, history.since, minutes, history.last_words, _checksums(timeline_records.newest(history))
+    return history.seq, history.since, minutes, history.last_words, timeline_records.newest(history)
 
 
 def _checksums(records: Mapping[str, bytes]) -> dict[str, int]:
