@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import shutil
 import signal
@@ -79,6 +80,15 @@ def _same_environment():
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
     os.environ.update(before.items() - os.environ.items())
+
+
+@pytest.fixture(autouse=True)
+def _same_log_levels():
+    """Undo what a case has set, because `caplog` of later cases would miss records or get further ones."""
+    before = {logger: logger.level for logger in map(logging.getLogger, ("", "rendezvousd", "rdzv"))}
+    yield
+    for logger, level in before.items():
+        logger.setLevel(level)
 
 
 @pytest.fixture(autouse=True, scope="session")

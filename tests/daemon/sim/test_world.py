@@ -23,6 +23,7 @@ One in 23 of those from five million on are jobs with a service (world/services.
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 import sys
@@ -33,7 +34,7 @@ import pytest
 
 from tests.daemon.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
-from tests.sim.world.cluster import carry_out, run, shrink, story
+from tests.sim.world.cluster import Cluster, carry_out, run, shrink, story
 from tests.sim.world.wide import LATE_FROM, RESCUED, RESCUED_FROM, SERVED, SERVED_FROM, SHAPED, SHAPED_FROM, plan
 from tests.support.paths import ROOT
 from tests.support.slow import HUNT, SEED, mostly_slow
@@ -160,3 +161,11 @@ def test_a_scheduled_job_with_rescue_leaves_no_file_in_the_working_directory(tmp
     assert report.plan.wide.rescue
     assert not report.failure
     assert not list(tmp_path.iterdir())
+
+
+def test_a_logger_that_a_simulation_has_silenced_works_in_later_tests(monkeypatch, caplog):
+    log, begin = logging.getLogger("rendezvousd.silenced"), Cluster.begin
+    monkeypatch.setattr(Cluster, "begin", lambda cluster: log.warning("inside") or begin(cluster))
+    run(0)
+    log.warning("afterwards")
+    assert caplog.messages == ["afterwards"]

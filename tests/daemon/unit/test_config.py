@@ -305,12 +305,9 @@ def test_any_text_is_accepted_or_refused_in_one_line(option: Option, text: str) 
 
 @pytest.fixture
 def restored_logging() -> Iterator[None]:
-    root, ours = logging.getLogger(), logging.getLogger("rendezvousd")
-    before = (root.handlers[:], root.level, ours.level)
+    before = logging.root.handlers[:]
     yield
-    root.handlers[:], level, our_level = before
-    root.setLevel(level)
-    ours.setLevel(our_level)
+    logging.root.handlers[:] = before
 
 
 @pytest.mark.usefixtures("restored_logging")

@@ -259,4 +259,5 @@ def _loud(world: World) -> Iterator[None]:
     finally:
         for logger, propagate, level in before:
             logger.removeHandler(handler)
-            logger.propagate, logger.level = propagate, level
+            logger.propagate = propagate
+            logger.setLevel(level)  # an assignment would leave the cached answers of all loggers below
