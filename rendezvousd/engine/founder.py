@@ -13,7 +13,7 @@ from rendezvousd.common.model import JobUid, Outcome
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob
 from rendezvousd.core.identity import restored
 from rendezvousd.core.identity.founding import found, superseding
-from rendezvousd.core.identity.instances import Instance, instance, takes_up
+from rendezvousd.core.identity.instances import Instance, instance, is_reserved, takes_up
 from rendezvousd.core.identity.users import taken
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import recover
@@ -77,12 +77,14 @@ class Founder:
             follower = superseding(job, report, uid=uid, seed=seed, now=now)
             self.superseded.setdefault(run_id, set()).update(job.nodes)
             return follower
-        if dispensable := self._job_limit.claim(run_id, now):
-            self._wake(dispensable)
-            raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
         stored = self.earlier.get(run_id)
         if stored is not None and stored.uid in self.continuable and takes_up(stored, report, now):
             report = replace(report, watermark=stored.watermark)
+        if stored is not None and is_reserved(stored, report, now):
+            raise NoRoom(f"the daemon was restarted, and the nodes of the last job {run_id!r} may still return")
+        if dispensable := self._job_limit.claim(run_id, now):
+            self._wake(dispensable)
+            raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
         job = found(run_id, report, uid=uid, seed=seed, now=now, remembers=self._shared is not None)
         if stored is None or stored.uid != job.uid:
             return job

@@ -104,9 +104,33 @@ def takes_up(stored: Job, report: NodeReport, now: float) -> bool:
     Why: With an empty store, the script would train its data again.
     Checked in tests/daemon/wire/test_local_backend.py.
     """
+    return not report.watermark.job_uid and instance(_lost_at_start(stored), report, now) is Instance.THIS
+
+
+def is_reserved(stored: Job, report: NodeReport, now: float) -> bool:
+    """Return whether the reporting node must not found a job yet, because the nodes of `stored` may still return. The
+    local backend has kept that job through a restart of the daemon.
+
+    Rule "Reserved run id": After a restart of the daemon, the run id of a stored job stays its own for `recovery_s`,
+    and its user's for `recovery_max_s`. A node that is in a round of another job is not held back, because the record
+    may be stale.
+    Why: A launcher that happens to reach the new daemon first would displace a job that trains.
+    Checked in tests/daemon/unit/core/identity/test_reserved.py.
+
+    For example, a second submission waits for the end of a job, and the daemon restarts. It then goes on waiting.
+    """
+    if stored.ending is not None:
+        return False
+    if is_other_user(stored, report):
+        return all_lost.may_return(_lost_at_start(stored), now)
+    is_new = report.watermark.job_uid != stored.uid and not report.watermark.round
+    return is_new and all_lost.expected(_lost_at_start(stored), now)
+
+
+def _lost_at_start(stored: Job) -> Job:
+    """Return a view of a stored job in which its nodes were lost when this daemon loaded it."""
     lost_at = stored.began_at if stored.nodes else stored.lost_at
-    without_nodes = replace(stored, nodes=Map(), lost_at=lost_at, recovering=None)
-    return not report.watermark.job_uid and instance(without_nodes, report, now) is Instance.THIS
+    return replace(stored, nodes=Map(), lost_at=lost_at, recovering=None)
 
 
 def runs_another(job: Job, report: NodeReport) -> bool:

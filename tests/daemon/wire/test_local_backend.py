@@ -223,12 +223,35 @@ def test_a_new_launcher_continues_a_job_that_has_died_with_its_daemon(tmp_path, 
             with daemon(tmp_path, "--recovery=0.2", listen=listen):
                 node = make("job", "a", "1", max_restarts=int(change == "options"))
                 await node.open()
+                while not node.places:
+                    await asyncio.sleep(0.05)
+                    if node.error is not None:  # the run id is still reserved
+                        await node.open()
                 await node.until(lambda state: state.HasField("waiting"))
                 await node.offer()
                 assert (await node.assigned()).round == wanted
                 assert await add(node, listen) == wanted
                 assert (await Rdzvctl(listen)("close", "job", "--yes")).code == 0
                 await in_thread(until, lambda: not marks(), "an ended job has no mark")
+
+    asyncio.run(scene())
+
+
+def test_a_launcher_that_reaches_the_new_daemon_first_displaces_no_job(tmp_path, listen):
+    options = ["--recovery=600", "--recovery-max=600"]
+
+    async def scene():
+        async with cast(listen) as make:
+            with daemon(tmp_path, *options, listen=listen):
+                await started(node := make("job", "a", "1", max_restarts=1))
+            before = node.desired_state
+            await node.ended()
+            with daemon(tmp_path, *options, listen=listen):
+                await (other := make("job", "b", "1")).open()
+                assert "may still return" in (await other.ended()).details()
+                await node.open()
+                await node.until(lambda state: state.term != before.term and state.HasField("assigned"))
+                assert (node.desired_state.job_uid, node.desired_state.assigned.round) == (before.job_uid, 1)
 
     asyncio.run(scene())
 
