@@ -76,7 +76,7 @@ async def serving(
     """Serve HTTP in this scope. Yields the bound address. `guard`: decides who is served; None: all are.
     Raises CannotListen."""
     pages = Pages(leader_gate, metrics, guard)
-    runner = web.AppRunner(pages.app(), access_log=None, handle_signals=False, shutdown_timeout=CLOSE_S)
+    runner = web.AppRunner(pages.app(address.host), access_log=None, handle_signals=False, shutdown_timeout=CLOSE_S)
     await runner.setup()
     try:
         try:
@@ -121,14 +121,14 @@ class Pages:
         self._making = asyncio.Lock()
         self._busy: set[Any] = set()  # connections with a request
 
-    def app(self) -> web.Application:
+    def app(self, host: str = "localhost") -> web.Application:
         app = web.Application(middlewares=[self._bound, _answer_refusals])
         app.on_response_prepare.append(_add_headers)
         if isinstance(self._guard, Tokens):
             app.middlewares.append(protected(self._guard))
             app.add_routes(routes(self._guard))
         elif self._guard is not None:
-            app.middlewares.append(local_only(self._guard))
+            app.middlewares.append(local_only(self._guard, host))
         app.add_routes(
             [
                 web.get("/", self.page),

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -50,10 +51,11 @@ class User:
         except grpc.aio.AioRpcError as error:
             return error.code()
 
-    async def get(self, path):
+    async def get(self, path, **headers):
         def read():
             try:
-                with urllib.request.urlopen(f"http://{self.page}{path}", timeout=60) as reply:
+                request = urllib.request.Request(f"http://{self.page}{path}", headers=headers)
+                with urllib.request.urlopen(request, timeout=60) as reply:
                     return reply.status, (reply.readline() if "stream" in path else reply.read()).decode()
             except urllib.error.HTTPError as error:
                 with error:
@@ -194,10 +196,23 @@ def test_a_job_keeps_its_user_across_a_restart_of_the_daemon(tmp_path):
 
 
 @needs_root
+def test_no_web_site_reads_a_job_through_the_browser_of_its_user(tmp_path):
+    async def story(alice, *_):
+        await started(alice.make("job", "a", "1"))
+        for name in ("localhost:9000", "LOCALHOST", "[::1]:9000", "10.0.0.7", socket.gethostname()):
+            assert (await alice.get("/api/job?id=job", Host=name))[0] == 200, name
+        for name in ("site.example:8080", "localhost.site.example", "127.0.0.1.site.example", "[", "a:b"):
+            assert (await alice.get("/api/job?id=job", Host=name))[0] == 403, name
+        assert [(await alice.get(path, Host="head.example"))[0] for path in ("/metrics", "/healthz")] == [200, 200]
+
+    play(tmp_path, story)
+
+
+@needs_root
 def test_insecure_stays_open(tmp_path):
     async def story(alice, bob, _):
         await started(alice.make("job", "a", "2"), bob.make("job", "b", "2"))
-        assert (await bob.get("/api/job?id=job"))[0] == 200
+        assert (await bob.get("/api/job?id=job", Host="head.example"))[0] == 200
         assert (await bob.rdzvctl("cordon", "host")).code == 0
 
     play(tmp_path, story, "--insecure")
