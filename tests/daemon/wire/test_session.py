@@ -291,3 +291,16 @@ def test_a_victim_in_a_large_round_reports_without_a_heartbeat_if_the_round_does
             assert [failure.text for failure in daemon.messages[-1].worker_group.failures] == ["closed"]
 
     run(story)
+
+
+@pytest.mark.parametrize(
+    ("details", "line"),
+    [
+        ("connection attempt timed out before receiving SETTINGS frame", "does not answer; it is frozen"),
+        ("Expected SETTINGS frame as the first frame, got frame type 80", "another server answers"),
+    ],
+)
+def test_a_server_that_is_silent_is_not_said_to_answer(details: str, line: str) -> None:
+    nothing = grpc.aio.Metadata()
+    error = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, f"last error: UNAVAILABLE: {details}")
+    assert line in str(session._end(error, session.Endpoint("head", 29400), served=True))

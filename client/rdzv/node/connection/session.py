@@ -87,6 +87,7 @@ NOT_ALLOWED = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMIS
 
 # How gRPC reports a server of another protocol, and a name without an address.
 _NO_GRPC = ("HTTP/2", "http1", "SETTINGS frame")
+_NO_HANDSHAKE = "timed out before receiving SETTINGS frame"  # the kernel also accepts connections for a frozen daemon
 _NO_ADDRESS = ("errors resolving", "address lookup failed", "DNS resolution failed", "Domain name not found")
 
 # Field 31, fixed64. It has the highest number, so it can be appended to the other fields. See the comment on
@@ -584,6 +585,8 @@ async def _ends(reading: asyncio.Future[Any], within_s: float) -> bool:
 
 def _end(error: Any, endpoint: Endpoint, *, served: bool) -> _Left | _Refused:
     text = error.details() or error.code().name
+    if _NO_HANDSHAKE in text:
+        return _Unreached("the server there does not answer; it is frozen, or is not rendezvousd")
     if error.code() is grpc.StatusCode.UNIMPLEMENTED or any(sign in text for sign in _NO_GRPC):
         is_etcd = error.code() is grpc.StatusCode.UNIMPLEMENTED and endpoint.port == ETCD_PORT
         advice = f"; for an etcd, give --rdzv-endpoint=etcd://{endpoint}" if is_etcd else ""
