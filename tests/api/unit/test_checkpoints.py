@@ -14,6 +14,7 @@ import pytest
 import torch
 
 import rdzv
+from rdzv.api.checkpoints import unknown
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
@@ -360,3 +361,61 @@ def test_megatron_has_the_checkpoint_that_its_tracker_names(tmp_path, caplog, is
     save("iter_0000015")
     assert latest(tmp_path) == "iter_0000010"
     assert "iter_0000015: latest_checkpointed_iteration.txt names iter_0000010" in caplog.text
+
+
+WEIGHTS = {"weight": torch.ones(2)}
+OPTIMIZER = {"state": {}, "param_groups": []}
+
+
+def whole(step):
+    return {"model": WEIGHTS, "optimizer": OPTIMIZER, "step": step}
+
+
+def save_in_turn(directory, values):
+    """Bytes stand for a file that is torn or of another kind."""
+    for at, (name, value) in enumerate(values.items()):
+        (path := directory / name).parent.mkdir(exist_ok=True)
+        path.write_bytes(value) if isinstance(value, bytes) else torch.save(value, path)
+        os.utime(path, (1000 + at, 1000 + at))
+
+
+@pytest.mark.parametrize(
+    ("values", "newest"),
+    [
+        ({"last.pt": whole(30), "epoch_3.pt": WEIGHTS}, "last.pt"),
+        ({"epoch_2.pt": WEIGHTS, "epoch_3.pt": WEIGHTS, "best.pt": whole(10)}, "epoch_3.pt"),
+        ({"checkpoint.pt": whole(0), "step-5.pt": {"model": WEIGHTS, "step": 5}}, "step-5.pt"),
+        ({"ckpt_1.pt": whole(100), "ckpt_2.pt": whole(200), "ckpt_0.pt": whole(300)}, "ckpt_0.pt"),
+        ({"epoch_1.pt": whole(90), "epoch_2.pt": whole(10)}, "epoch_2.pt"),
+    ],
+    ids=["weights beside a state", "only weights", "no optimizer", "slots in turn", "steps within an epoch"],
+)
+def test_contents_count_where_names_mislead(tmp_path, values, newest):
+    save_in_turn(tmp_path, values)
+    assert latest(tmp_path) == newest
+
+
+@pytest.mark.parametrize(
+    ("values", "state"),
+    [
+        ({"step-20/model.pt": WEIGHTS, "step-20/optimizer.pt": OPTIMIZER}, "step-20/optimizer.pt"),
+        ({"model.pt": WEIGHTS, "optimizer.pt": OPTIMIZER, "empty.log": b""}, "optimizer.pt"),
+        ({"opt-125m-step20.pt": whole(20), "opt-125m-step40.pt": b"PK"}, "opt-125m-step20.pt"),
+        ({"ckpt_rank0_step20.pt": whole(20)}, "ckpt_rank0_step20.pt"),
+        ({"checkpoint.bin": whole(20)}, "checkpoint.bin"),
+        ({"checkpoint_20": whole(20)}, "checkpoint_20"),
+        ({}, None),
+        ({"model.pt": WEIGHTS, "data.zip": b"PK\3\4", "notes.txt": b"text"}, None),
+        ({"pretraining/last.pt": whole(20)}, None),
+        ({"recovery-0-50.pth.tar": whole(50)}, None),
+        ({".last.pt.tmp": whole(50)}, None),
+        ({"step-20/optimizer.pt": OPTIMIZER}, None),
+        ({"step-20/optimizer.pt": OPTIMIZER, "step-20/extra.pt": WEIGHTS, "step-20/model.pt": b"PK"}, None),
+        ({"checkpoint-5/optimizer.pt": OPTIMIZER, "checkpoint-5/training_args.bin": WEIGHTS}, None),
+        ({"step_5/optimizer.bin": OPTIMIZER, "step_5/scheduler.bin": WEIGHTS}, None),
+    ],
+)
+def test_a_whole_save_of_an_unknown_layout_is_found_and_no_unfinished_one(tmp_path, values, state):
+    save_in_turn(tmp_path, values)
+    assert latest(tmp_path) is None
+    assert unknown.training_state(tmp_path) == (state and tmp_path / state)

@@ -128,6 +128,20 @@ def test_a_folder_that_cannot_be_read_starts_no_worker(jobs, out):
     assert node.printed("--checkpoint-dir=.* cannot be read, so the round does not start")
 
 
+@pytest.mark.parametrize("words", ["--resume {}", "--resume"])
+def test_no_round_starts_from_nothing_over_a_state_of_an_unknown_layout(jobs, out, words):
+    (saved := out / "step-20").mkdir(parents=True)
+    torch.save({"weight": torch.ones(1)}, saved / "model.pt")
+    torch.save({"state": {}, "param_groups": []}, saved / "optimizer.pt")
+    resumes = (f"--checkpoint-dir={out}", f"--resume-args={words}")
+    node = jobs.run("a", "--standalone", *resumes, "--no-python", "echo", "it gets")
+    if "{}" in words:
+        assert (node.ends(), "it gets" in node.text()) == (RUN_AGAIN, False)
+        assert node.printed("step-20/optimizer.pt has the state of a training")
+    else:
+        assert (node.ends(), "it gets --resume" in node.text()) == (0, True)
+
+
 @pytest.mark.parametrize("way", ["safetensors", "dcp", "thread", pytest.param("process", marks=pytest.mark.slow)])
 def test_each_way_to_save_is_seen(jobs, out, way):
     start(jobs, out, "a", "1", f"--way={way}", resumes=False).prints("^round 1: ")

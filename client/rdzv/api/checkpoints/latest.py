@@ -7,7 +7,7 @@ import logging
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -135,7 +135,8 @@ def _identified(paths: list[Path], search: Search) -> list[Checkpoint]:
 
 def _newest_first(found: list[Checkpoint]) -> list[Checkpoint]:
     """Sort by the steps in names of one form, and then by the steps in the contents. Use the time of writing only if
-    these are equal or unknown, because a copy changes it."""
+    these are equal or unknown, because a copy changes it. If contents and times agree, the names do not count, since
+    they may be slots that are used in turn."""
     kinds = [kind for kind in ("epoch", "step") if all(kind in it.position for it in found)]
 
     def age(it: Checkpoint) -> tuple[list[int], int, bool]:
@@ -145,6 +146,9 @@ def _newest_first(found: list[Checkpoint]) -> list[Checkpoint]:
         """The content comes first if a name has more than counters: `ckpt_1k` follows `ckpt_500`."""
         return ([] if is_plain else age(it)[0]), [*it.counters.values()], age(it)
 
+    by_content = sorted(found, key=age, reverse=True)
+    if all(age(new)[0] > age(old)[0] and new.written_ns > old.written_ns for new, old in pairwise(by_content)):
+        return by_content
     series, is_plain = defaultdict(list), all(names.is_plain(it.path.name) for it in found)
     for it in sorted(found, key=place, reverse=True):
         series[tuple(it.counters)].append(it)

@@ -175,7 +175,14 @@ def without_side_files(found: list[Checkpoint]) -> list[Checkpoint]:
     """Leave out the files whose names prove little, unless their content is like that of the other checkpoints. Scripts
     also save weights alone, predictions, and the model that they began with."""
     named = [it for it in found if it.path.is_dir() or has_known_name(it)]
-    sure = [it for it in named if it.path.is_dir() or it.has_optimizer or names.is_plain(it.path.name)]
+    has_whole_state = any(it.has_optimizer for it in named)
+
+    def is_sure(it: Checkpoint) -> bool:
+        """A script may write `epoch_3.pt` with only the weights beside `last.pt`."""
+        may_be_whole = it.keys is None or bool(it.position) or not has_whole_state
+        return it.path.is_dir() or it.has_optimizer or (names.is_plain(it.path.name) and may_be_whole)
+
+    sure = list(filter(is_sure, named))
 
     def is_alike(it: Checkpoint) -> bool:
         return it.keys != frozenset() and (

@@ -44,6 +44,10 @@ def is_part(name: str) -> bool:
     return not _PART_WORDS.isdisjoint(_words(name))
 
 
+def is_recovery(name: str) -> bool:
+    return "recovery" in _words(name)
+
+
 def is_best(name: str) -> bool:
     return "best" in _words(name)
 

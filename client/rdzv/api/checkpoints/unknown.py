@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Container, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from rdzv.api.checkpoints import files, layouts, names
+from rdzv.api.checkpoints import files, layouts, names, written
 from rdzv.api.checkpoints.layouts import Checkpoint
 
 DEPTH = 4  # timm writes output/train/RUN/last.pth.tar
@@ -23,6 +23,52 @@ def newer(directory: Path, known: Container[Path], chosen: Checkpoint | None) ->
         with suppress(OSError):
             if _is_newer(path, chosen) and _looks_like_one(path):
                 yield path
+
+
+def training_state(directory: Path) -> Path | None:
+    """Return a file with the state of an optimizer, of a whole save that has no known layout. None: there is none.
+
+    It looks where a new training would write: in the directory, and in its folders with names like `step-100`.
+    """
+    saves: dict[object, list[Path]] = defaultdict(list)
+    for entry in _listed(directory):
+        if entry.is_file():
+            saves[tuple(names.counters(entry.name).items())].append(entry)
+        elif names.is_numbered(entry.name) and not _has_layout(entry):
+            saves[entry] = [path for path in _listed(entry) if path.is_file()]
+    return next(filter(None, map(_optimizer_of, saves.values())), None)
+
+
+def _listed(folder: Path) -> list[Path]:
+    """Return the entries with final names, those with the greatest counters first."""
+    found = []
+    with suppress(OSError), os.scandir(folder) as entries:
+        found = [entry.name for entry in islice(entries, ENTRIES) if not names.is_temporary(entry.name)]
+    return [folder / name for name in sorted(found, key=lambda name: ([*names.counters(name).values()], name))[::-1]]
+
+
+def _has_layout(folder: Path) -> bool:
+    """Accelerate writes `optimizer.bin` before the file by which its layout is known."""
+    return written.folder_of(folder) is not None or (folder / "optimizer.bin").exists()
+
+
+def _optimizer_of(save: list[Path]) -> Path | None:
+    """Return the file of one save that has the optimizer. None: there is none, or the save has not finished."""
+    outlines = {}
+    for path in save:
+        try:
+            if not names.is_recovery(path.name) and (outline := files.read_torch(path)) is not None:
+                outlines[path] = outline
+        except OSError:
+            continue
+        except files.Incomplete:
+            if names.stem(path.name) is not None:  # any other may be an archive or an empty log
+                return None
+    for path, outline in outlines.items():
+        is_beside_weights = files.attribute(outline, "param_groups") is not None and len(outlines) > 1
+        if is_beside_weights or files.has_optimizer(outline):
+            return path
+    return None
 
 
 def _entries(directory: Path, known: Container[Path]) -> Iterator[Path]:

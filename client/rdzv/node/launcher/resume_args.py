@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from rdzv.api.checkpoints import latest, layouts
+from rdzv.api.checkpoints import latest, layouts, unknown
 from rdzv.net.run_blocking import SLOW_S, run_slow
 from rdzv.node import messages
 from rdzv.node.agent import facts
@@ -23,6 +23,11 @@ from rendezvousd.common.text import one_line
 
 PLACE = "{}"
 POLL_S = 0.01
+UNKNOWN_LAYOUT = (
+    "the round does not start from nothing, because {path} has the state of a training, in a layout that "
+    "--checkpoint-dir does not know. Save one file with a name like step-100.pt, or let the script find its checkpoint "
+    "and give --resume-args no {{}}. To begin again, remove that state"
+)
 
 
 class ResumeArgs:
@@ -54,18 +59,24 @@ class ResumeArgs:
         warnings: list[str] = []
         search = partial(_search, folder, latest.Search(seat.world_size, warnings.append), had_one=had_one)
         try:
-            found = await run_slow(search, slow=lambda: self._warn(f"waiting for --checkpoint-dir={folder}"))
+            found, foreign = await run_slow(search, slow=lambda: self._warn(f"waiting for --checkpoint-dir={folder}"))
         except (OSError, RuntimeError) as error:
             why = messages.problem(error) if isinstance(error, OSError) else error
             raise ValueError(f"--checkpoint-dir={folder} cannot be read, so the round does not start: {why}") from error
-        for text in warnings:
+        if foreign is not None and any(PLACE in word for word in self._options.resume_args):
+            raise ValueError(UNKNOWN_LAYOUT.format(path=one_line(str(foreign))))
+        for text in warnings if foreign is None else ():
             self._warn(one_line(text))
-        path = "" if found is None else str(found.path)
+        path = str(foreign or "") if found is None else str(found.path)
         self._apply(facts.CheckpointsSeen(Checkpoints(resume_round=seat.round, resume_path=path)))
-        if found is None:
-            self._inform(
-                f"{one_line(str(folder))} has no checkpoint, so round {seat.round} starts without --resume-args"
-            )
+        if foreign is not None:
+            self._inform(f"round {seat.round} gets --resume-args, because {one_line(path)} has a state to resume from")
+        elif found is None:
+            text = f"{one_line(str(folder))} has no checkpoint, so round {seat.round} starts without --resume-args"
+            if known.newest is not None and not Path(known.newest.path).is_relative_to(folder):
+                self._warn(f"{text}; the script has saved {one_line(known.newest.path)}, which is not in that folder")
+            else:
+                self._inform(text)
         else:
             age_s = time.time() - found.written_ns / 1e9
             self._inform(f"round {seat.round} resumes from {describe(path, None, age_s)}")
@@ -86,13 +97,16 @@ class ResumeArgs:
         return known.resume_path
 
 
-def _search(folder: Path, search: latest.Search, *, had_one: bool) -> layouts.Checkpoint | None:
-    """Blocks. A file system that is not mounted shows an empty folder, none at all, or a link to nothing."""
+def _search(folder: Path, search: latest.Search, *, had_one: bool) -> tuple[layouts.Checkpoint | None, Path | None]:
+    """Return the newest checkpoint, or else a file of a save with an unknown layout. Blocks.
+
+    A file system that is not mounted shows an empty folder, none at all, or a link to nothing.
+    """
     found = latest.choose(folder, search)
     if found is not None:
-        return found
+        return found, None
     if any(path.is_symlink() and not path.exists() for path in (folder, *folder.parents)):
         raise FileNotFoundError(errno.ENOENT, "it is behind a link to nothing")
     if had_one and not (folder.exists() and (folder.is_file() or os.listdir(folder))):
         raise FileNotFoundError(errno.ENOENT, "it had a checkpoint of this job, and is now missing or empty")
-    return None
+    return None, unknown.training_state(folder)
