@@ -110,9 +110,10 @@ class Voter:
         return slot is not None and slot not in self._used_slots
 
     def request(self, boundaries: range) -> None:
-        """See `with_request`."""
+        """See `with_request`. Unlike the other calls, it may come while `fill` runs in another thread."""
         self.plan = with_request(self.plan, boundaries)
-        self._outcomes = {ticket: outcome for ticket, outcome in self._outcomes.items() if ticket in self.plan.tickets}
+        for ticket in self._outcomes.copy().keys() - self.plan.tickets:
+            del self._outcomes[ticket]
 
     def fill(
         self,
@@ -323,6 +324,5 @@ class Voter:
         if plan.whole is not None and decision.has_saved:
             self._labels[plan.whole.boundary] = self.shelf.labels[plan.whole.slot]
         self.shelf.keep_only(kept, plan.slot_count)
-
         elsewhere = {snapshot.boundary for snapshot in (*plan.sending.values(), *plan.delivered.values())}
         self._labels = {boundary: label for boundary, label in self._labels.items() if boundary in kept | elsewhere}
