@@ -282,8 +282,8 @@ class Node:
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._identities = reach.IdentityCheck([self.place, *self.encoded.places]) if is_stable else None
         is_flat = is_stable and not (self.encoded.places or self.encoded.table or self.uncarried)
-        has_names = is_flat and type(self.place) is dict and all(type(it) is str for it in self.place)
-        self._seen = dict(self.place) if has_names else None
+        seen = dict(self.place) if is_flat and type(self.place) is dict else None  # a thread may add keys meanwhile
+        self._seen = seen if seen is not None and all(type(it) is str for it in seen) else None
 
     def _read_whole(self, encoder: Encoder) -> bool:
         """Read a dictionary that grows like a log. False: this is none."""
@@ -345,7 +345,7 @@ class Node:
         began, size = work_time(), encoder.result.chunk_bytes
         try:
             if key is ORDER:
-                return ORDER, [encoder.encode_key(it, path) for it in self.place]
+                return ORDER, [encoder.encode_key(it, path) for it in list(self.place)]
             if key in self._refused:
                 raise Uncarried(TOO_LARGE)  # noqa: TRY301
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)

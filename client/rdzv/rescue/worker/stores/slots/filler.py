@@ -212,7 +212,7 @@ class SlotFiller:
 
     def lags_behind(self, step: int) -> bool:
         """Return whether this rank has copied neither this step nor the one before."""
-        copied = [label.name.step for label in self.voter.shelf.labels.values()]
+        copied = [label.name.step for label in self.voter.shelf.labels.copy().values()]
         return max([self._start.step or 0, *copied]) < step - 1
 
     def copy_alone(self, step: int, read: Callable[[], dict[str, Any]], variant: str) -> None:

@@ -115,7 +115,7 @@ class Shelf:
 
         A launcher promises all that its slots have, and the next round would consider it.
         """
-        unused = {slot for slot, label in self.labels.items() if label.name.number not in boundaries}
+        unused = {slot for slot, label in self.labels.copy().items() if label.name.number not in boundaries}
         if 0 not in boundaries:
             unused |= self._earlier
         if slot_count < self._slot_count:

@@ -314,10 +314,10 @@ class Voter:
             self.shelf.free()
             self.shelf.limit(plan.slot_count)
             self._outcomes.clear()
-        self._outcomes = {ticket: outcome for ticket, outcome in self._outcomes.items() if ticket in plan.tickets}
+        self._outcomes = {ticket: it for ticket, it in self._outcomes.copy().items() if ticket in plan.tickets}
         if decision.has_saved and before.whole is not None and before.whole.boundary:
             self._previous = before.whole.boundary
-        kept = {ticket.boundary for ticket in self._outcomes} | {snapshot.boundary for snapshot in plan.pinned()}
+        kept = {ticket.boundary for ticket in self._outcomes.copy()} | {snapshot.boundary for snapshot in plan.pinned()}
         kept.add(0 if plan.whole is None else plan.whole.boundary)
         if plan.whole is not None and self._previous is not None:
             kept.add(self._previous)
