@@ -365,6 +365,7 @@ def test_megatron_has_the_checkpoint_that_its_tracker_names(tmp_path, caplog, is
 
 WEIGHTS = {"weight": torch.ones(2)}
 OPTIMIZER = {"state": {}, "param_groups": []}
+NO_TENSORS = (2).to_bytes(8, "little") + b"{}"  # a whole file of safetensors
 
 
 def whole(step):
@@ -374,7 +375,7 @@ def whole(step):
 def save_in_turn(directory, values):
     """Bytes stand for a file that is torn or of another kind."""
     for at, (name, value) in enumerate(values.items()):
-        (path := directory / name).parent.mkdir(exist_ok=True)
+        (path := directory / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(value) if isinstance(value, bytes) else torch.save(value, path)
         os.utime(path, (1000 + at, 1000 + at))
 
@@ -382,13 +383,14 @@ def save_in_turn(directory, values):
 @pytest.mark.parametrize(
     ("values", "newest"),
     [
-        ({"last.pt": whole(30), "epoch_3.pt": WEIGHTS}, "last.pt"),
+        ({"epoch_2.pt": WEIGHTS, "last.pt": whole(30), "epoch_3.pt": WEIGHTS}, "last.pt"),
+        ({"pretrain_ckpt.pt": whole(900), "epoch_1.pt": WEIGHTS, "epoch_2.pt": WEIGHTS}, "epoch_2.pt"),
+        ({"pretrain_ckpt.pt": whole(900), "epoch_1.pt": WEIGHTS}, "epoch_1.pt"),
         ({"epoch_2.pt": WEIGHTS, "epoch_3.pt": WEIGHTS, "best.pt": whole(10)}, "epoch_3.pt"),
         ({"checkpoint.pt": whole(0), "step-5.pt": {"model": WEIGHTS, "step": 5}}, "step-5.pt"),
         ({"ckpt_1.pt": whole(100), "ckpt_2.pt": whole(200), "ckpt_0.pt": whole(300)}, "ckpt_0.pt"),
         ({"epoch_1.pt": whole(90), "epoch_2.pt": whole(10)}, "epoch_2.pt"),
     ],
-    ids=["weights beside a state", "only weights", "no optimizer", "slots in turn", "steps within an epoch"],
 )
 def test_contents_count_where_names_mislead(tmp_path, values, newest):
     save_in_turn(tmp_path, values)
@@ -404,7 +406,12 @@ def test_contents_count_where_names_mislead(tmp_path, values, newest):
         ({"ckpt_rank0_step20.pt": whole(20)}, "ckpt_rank0_step20.pt"),
         ({"checkpoint.bin": whole(20)}, "checkpoint.bin"),
         ({"checkpoint_20": whole(20)}, "checkpoint_20"),
+        ({"last/model.safetensors": NO_TENSORS, "last/optimizer.pt": OPTIMIZER}, "last/optimizer.pt"),
+        ({"checkpoints/step-2/model.pt": WEIGHTS, "checkpoints/step-2/opt.pt": OPTIMIZER}, "checkpoints/step-2/opt.pt"),
         ({}, None),
+        ({"last/model.safetensors": NO_TENSORS[:-1], "last/optimizer.pt": OPTIMIZER}, None),
+        ({"step-5/optimizer.pt": OPTIMIZER, "step-5/scheduler.pt": WEIGHTS}, None),
+        ({"global_step5/zero_pp_rank_0_mp_rank_00_optim_states.pt": {"base": OPTIMIZER}}, None),
         ({"model.pt": WEIGHTS, "data.zip": b"PK\3\4", "notes.txt": b"text"}, None),
         ({"pretraining/last.pt": whole(20)}, None),
         ({"recovery-0-50.pth.tar": whole(50)}, None),

@@ -175,7 +175,9 @@ def without_side_files(found: list[Checkpoint]) -> list[Checkpoint]:
     """Leave out the files whose names prove little, unless their content is like that of the other checkpoints. Scripts
     also save weights alone, predictions, and the model that they began with."""
     named = [it for it in found if it.path.is_dir() or has_known_name(it)]
-    has_whole_state = any(it.has_optimizer for it in named)
+    # A whole state counts only if the script writes it during the series of the others. It may have begun with it.
+    others_ns = sorted(it.written_ns for it in named if not it.has_optimizer)
+    has_whole_state = len(others_ns) > 1 and any(it.has_optimizer and it.written_ns > others_ns[-2] for it in named)
 
     def is_sure(it: Checkpoint) -> bool:
         """A script may write `epoch_3.pt` with only the weights beside `last.pt`."""

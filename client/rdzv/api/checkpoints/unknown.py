@@ -28,13 +28,17 @@ def newer(directory: Path, known: Container[Path], chosen: Checkpoint | None) ->
 def training_state(directory: Path) -> Path | None:
     """Return a file with the state of an optimizer, of a whole save that has no known layout. None: there is none.
 
-    It looks where a new training would write: in the directory, and in its folders with names like `step-100`.
+    It looks where a new training would write: in the directory, and in its folders with names like `step-100`, `last`
+    and `checkpoints`.
     """
     saves: dict[object, list[Path]] = defaultdict(list)
     for entry in _listed(directory):
         if entry.is_file():
             saves[tuple(names.counters(entry.name).items())].append(entry)
-        elif names.is_numbered(entry.name) and not _has_layout(entry):
+        elif names.CONTAINER.fullmatch(entry.name) and not entry.is_symlink() and not _has_layout(entry):
+            if (inner := training_state(entry)) is not None:
+                return inner
+        elif names.is_checkpoint(entry.name) and not _has_layout(entry):
             saves[entry] = [path for path in _listed(entry) if path.is_file()]
     return next(filter(None, map(_optimizer_of, saves.values())), None)
 
@@ -48,25 +52,29 @@ def _listed(folder: Path) -> list[Path]:
 
 
 def _has_layout(folder: Path) -> bool:
-    """Accelerate writes `optimizer.bin` before the file by which its layout is known."""
-    return written.folder_of(folder) is not None or (folder / "optimizer.bin").exists()
+    """Accelerate and DeepSpeed may write their optimizer before the file by which their layout is known."""
+    has_begun = (folder / "optimizer.bin").exists() or any(folder.glob("*_optim_states.pt"))
+    return has_begun or written.folder_of(folder) is not None
 
 
 def _optimizer_of(save: list[Path]) -> Path | None:
     """Return the file of one save that has the optimizer. None: there is none, or the save has not finished."""
-    outlines = {}
+    outlines: dict[Path, object] = {}
     for path in save:
         try:
-            if not names.is_recovery(path.name) and (outline := files.read_torch(path)) is not None:
+            if path.suffix == ".safetensors":
+                files.check_safetensors(path)
+                outlines[path] = None
+            elif not names.is_recovery(path.name) and (outline := files.read_torch(path)) is not None:
                 outlines[path] = outline
         except OSError:
             continue
         except files.Incomplete:
-            if names.stem(path.name) is not None:  # any other may be an archive or an empty log
+            if names.stem(path.name) is not None or path.suffix == ".safetensors":  # not an archive or an empty log
                 return None
     for path, outline in outlines.items():
-        is_beside_weights = files.attribute(outline, "param_groups") is not None and len(outlines) > 1
-        if is_beside_weights or files.has_optimizer(outline):
+        has_weights = any(other != path and not names.is_companion(other.name) for other in outlines)
+        if files.has_optimizer(outline) or (has_weights and files.attribute(outline, "param_groups") is not None):
             return path
     return None
 

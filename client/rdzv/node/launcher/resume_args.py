@@ -44,6 +44,7 @@ class ResumeArgs:
         self._options = options
         self._agent, self._apply = agent, apply
         self._inform, self._warn = inform, warn
+        self._gives_path = any(PLACE in word for word in options.resume_args)
 
     async def for_round(self, seat: Assignment) -> tuple[str, ...]:
         """Return the words to append to the script's arguments. Raises ValueError if the round must not start."""
@@ -63,7 +64,7 @@ class ResumeArgs:
         except (OSError, RuntimeError) as error:
             why = messages.problem(error) if isinstance(error, OSError) else error
             raise ValueError(f"--checkpoint-dir={folder} cannot be read, so the round does not start: {why}") from error
-        if foreign is not None and any(PLACE in word for word in self._options.resume_args):
+        if foreign is not None and self._gives_path:
             raise ValueError(UNKNOWN_LAYOUT.format(path=one_line(str(foreign))))
         for text in warnings if foreign is None else ():
             self._warn(one_line(text))
@@ -92,8 +93,10 @@ class ResumeArgs:
                 is_late = True
                 self._warn("waiting until the first node has chosen a checkpoint; it needs --resume-args too")
             await asyncio.sleep(POLL_S)
-        if known.resume_path:
+        if known.resume_path and self._gives_path:
             self._inform(f"round {seat.round} resumes from {one_line(known.resume_path)}")
+        elif known.resume_path:
+            self._inform(f"round {seat.round} gets --resume-args, because there is {one_line(known.resume_path)}")
         return known.resume_path
 
 
