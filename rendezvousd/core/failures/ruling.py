@@ -18,6 +18,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.host import HostKey, SitOut
 from rendezvousd.core.membership.lease_math import pause_s
 from rendezvousd.core.membership.node import NodeUid
+from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.round import Round
 
 
@@ -241,6 +242,8 @@ def _unreachable(job: Job, round_: Round) -> tuple[Cooldown, ...]:
 
     For example, of five nodes, only e cannot reach the store on a, so e sits out. If b, c and d cannot, a sits out.
     """
+    if round_.given_up.get(round_.master.uid) is MembershipEnd.LOST:
+        return ()  # the store has died with its host, so no link is at fault
     uids = round_.unreachable
     earlier = sum(bool(node.unreachables) and uid not in round_.index for uid, node in job.nodes.items())
     failed = len(uids) + earlier

@@ -62,13 +62,14 @@ class Collector:
         if group is None or group.round_uid != order.round_uid:
             return
         await asyncio.sleep(self._node.chance.uniform(*EVIDENCE_S))
+        hung = self._node.training.hangs(order.round_uid)
         workers = tuple(
             WorkerEvidence(
                 rank=group.assignment.first_rank + it.local_rank,  # a service has no RANK
                 local_rank=it.local_rank,
                 idle_s=TICK_S,
-                limit_s=TICK_S,
-                process_state="T" if it is self._node.training.hangs(order.round_uid) else "S",
+                limit_s=0.0 if hung is None else TICK_S,  # the alert about a stall asks too, without a limit
+                process_state="T" if it is hung else "S",
             )
             for it in self._node.living()
             if it.round_uid == order.round_uid

@@ -189,3 +189,14 @@ def test_unreachable_peers_the_pause_stays_limited(times: int) -> None:
     record = dump(sim.job)
     loaded = load(record.head, record.parts, seed="new", now=5.0)
     assert loaded.nodes[b.uid].cooling_until_at == 65.0
+
+
+def test_unreachable_peers_no_node_sits_out_if_the_store_is_lost_after_the_report() -> None:
+    sim = JobSim("1:3")
+    a, b, c = sim.join("a", "b", "c")
+    unreachable(sim, b)
+    sim.wait(3)
+    sim.lose(a)
+    assert cause(sim).kind is CauseKind.NETWORK
+    stop(sim, b, c)
+    assert sim.roster() == ["c", "b"]  # b keeps its rank
