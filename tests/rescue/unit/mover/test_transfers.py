@@ -41,7 +41,8 @@ def test_a_spare_fetches_the_newest_shard_before_its_worker_asks(pair, start):
     spare = start("c")
     partner.enter(2, rank=1)
     spare.enter(2, holder=partner.peer)
-    wait_until(lambda: spare.copied_steps() == [2])
+    wait_until(lambda: spare.copied_steps() == [1, 2])
+    assert [copy.label.name.step for copy in spare.node.copies.whole()] == [2, 1], "the newest comes first"
     partner.call(calls.Forget("abc"))
     assert spare.fetch(partner.peer, label_of(2)) == body_of(label_of(2))
 
