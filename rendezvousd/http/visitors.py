@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from urllib.parse import urlsplit
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from rendezvousd.common.addresses import split_endpoint
 from rendezvousd.config.load import is_local
 from rendezvousd.core.identity.users import TRUSTED, Caller
 from rendezvousd.rpc.callers import Callers
@@ -45,8 +45,8 @@ def local_only(callers: Callers, own_name: str) -> Middleware:
 def _is_own(request: web.Request, names: set[str]) -> bool:
     """Return whether the request names this machine by one of these names, or by an IP address."""
     try:
-        name = urlsplit("//" + request.headers.get("Host", "localhost")).hostname or ""
-        return name in names or bool(ipaddress.ip_address(name))
+        name, _ = split_endpoint(request.headers.get("Host", "localhost"), default_port=80)
+        return name.lower() in names or bool(ipaddress.ip_address(name))
     except ValueError:
         return False
 

@@ -87,8 +87,8 @@ NOT_ALLOWED = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMIS
 
 # How gRPC reports a server of another protocol, and a name without an address.
 _NO_GRPC = ("HTTP/2", "http1", "SETTINGS frame")
-_NO_HANDSHAKE = "timed out before receiving SETTINGS frame"  # the kernel also accepts connections for a frozen daemon
 _NO_ADDRESS = ("errors resolving", "address lookup failed", "DNS resolution failed", "Domain name not found")
+_NO_HANDSHAKE = "timed out before receiving SETTINGS frame"  # the kernel also accepts connections for a frozen daemon
 
 # Field 31, fixed64. It has the highest number, so it can be appended to the other fields. See the comment on
 # NodeReport.seq.
