@@ -426,3 +426,25 @@ def test_a_whole_save_of_an_unknown_layout_is_found_and_no_unfinished_one(tmp_pa
     save_in_turn(tmp_path, values)
     assert latest(tmp_path) is None
     assert unknown.training_state(tmp_path) == (state and tmp_path / state)
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "is_error"),
+    [
+        ("optimizer.pt", errno.EIO, True),
+        ("optimizer.pt", errno.EACCES, True),
+        ("checkpoint.bin", errno.ESTALE, True),
+        ("of-a-colleague.log", errno.EACCES, False),
+    ],
+)
+def test_a_save_of_an_unknown_layout_that_cannot_be_read_is_not_absent(tmp_path, monkeypatch, name, code, is_error):
+    def fail(_):
+        raise OSError(code, os.strerror(code))
+
+    save_in_turn(tmp_path, {f"step-20/{name}": OPTIMIZER})
+    monkeypatch.setattr(unknown.files, "read_torch", fail)
+    if is_error:
+        with pytest.raises(OSError, match=os.strerror(code)):
+            unknown.training_state(tmp_path)
+    else:
+        assert unknown.training_state(tmp_path) is None

@@ -29,7 +29,7 @@ def training_state(directory: Path) -> Path | None:
     """Return a file with the state of an optimizer, of a whole save that has no known layout. None: there is none.
 
     It looks where a new training would write: in the directory, and in its folders with names like `step-100`, `last`
-    and `checkpoints`.
+    and `checkpoints`. Raises OSError if such a folder or a file of torch cannot be read.
     """
     saves: dict[object, list[Path]] = defaultdict(list)
     for entry in _listed(directory):
@@ -46,7 +46,7 @@ def training_state(directory: Path) -> Path | None:
 def _listed(folder: Path) -> list[Path]:
     """Return the entries with final names, those with the greatest counters first."""
     found = []
-    with suppress(OSError), os.scandir(folder) as entries:
+    with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
         found = [entry.name for entry in islice(entries, ENTRIES) if not names.is_temporary(entry.name)]
     return [folder / name for name in sorted(found, key=lambda name: ([*names.counters(name).values()], name))[::-1]]
 
@@ -59,24 +59,34 @@ def _has_layout(folder: Path) -> bool:
 
 def _optimizer_of(save: list[Path]) -> Path | None:
     """Return the file of one save that has the optimizer. None: there is none, or the save has not finished."""
+    outlines = _outlines(save)
+    for path, outline in outlines.items():
+        has_weights = any(other != path and not names.is_companion(other.name) for other in outlines)
+        if files.has_optimizer(outline) or (has_weights and files.attribute(outline, "param_groups") is not None):
+            return path
+    return None
+
+
+def _outlines(save: list[Path]) -> dict[Path, object]:
+    """Return the outline of each file with tensors. Empty: one of them is torn. Raises OSError."""
     outlines: dict[Path, object] = {}
     for path in save:
+        is_of_torch = names.stem(path.name) is not None or path.suffix == ".safetensors"  # not an archive or a log
         try:
             if path.suffix == ".safetensors":
                 files.check_safetensors(path)
                 outlines[path] = None
             elif not names.is_recovery(path.name) and (outline := files.read_torch(path)) is not None:
                 outlines[path] = outline
-        except OSError:
+        except FileNotFoundError:
             continue
+        except OSError as error:
+            if is_of_torch or not isinstance(error, PermissionError):
+                raise
         except files.Incomplete:
-            if names.stem(path.name) is not None or path.suffix == ".safetensors":  # not an archive or an empty log
-                return None
-    for path, outline in outlines.items():
-        has_weights = any(other != path and not names.is_companion(other.name) for other in outlines)
-        if files.has_optimizer(outline) or (has_weights and files.attribute(outline, "param_groups") is not None):
-            return path
-    return None
+            if is_of_torch:
+                return {}
+    return outlines
 
 
 def _entries(directory: Path, known: Container[Path]) -> Iterator[Path]:
