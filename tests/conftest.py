@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from tests.support import repeats
 from tests.support.forked_cases import ForkedCases
 from tests.support.journal import Journal, Record
 from tests.support.paths import python_path
@@ -129,9 +130,11 @@ def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
     parser.addoption("--record", metavar="FILE", help="record each result with its duration")
     parser.addoption("--journal", metavar="FILE", help="record each result, and leave out the cases that have passed")
+    parser.addoption("--only", metavar="CASE", help="run this case instead of the paths in the arguments")
 
 
 def pytest_configure(config):
+    repeats.configure(config)
     config.pluginmanager.register(ForkedCases(warm_up_process))
     if path := config.getoption("--record"):
         config.pluginmanager.register(Record(Path(path), config))
