@@ -48,14 +48,12 @@ declared.py    `rdzv.State`, by the name that pickles have
 No module imports these:
 
 worker.py, samples/  the places of classes in stored pickles
-reporting.py         an empty file, which a launcher of the oldest release looks for
 """
 
 from __future__ import annotations
 
 import importlib
 import os
-import sys
 from typing import TYPE_CHECKING, Any
 
 from rdzv.page import sigterm as _sigterm
@@ -136,16 +134,6 @@ _HOMES = {
     "StoreLostError": ("rdzv.api.store", "StoreLostError"),
     "round": ("rdzv.api.worker", "current_round"),
 }
-
-# Only a launcher of the oldest release sets this. It does not notice that its installation has been replaced.
-# Its workers may call our programs of any release.
-if "RENDEZVOUSD_OLDEST_NODE" in os.environ and os.path.basename(sys.argv[0]) not in ("rdzvctl", "rdzvrun"):
-    from rendezvousd.common.releases import OLDEST, VERSION, MixedReleasesError
-
-    raise MixedReleasesError(
-        f"the workers have rendezvousd {VERSION}, and their launcher has {OLDEST} or earlier; "
-        f"start it again with {VERSION}"
-    )
 
 # Here, because a script starts its data loaders before it first calls should_stop().
 os.register_at_fork(after_in_child=_sigterm.after_fork)

@@ -1,6 +1,6 @@
 """The beginnings of four texts, which the protocol has in place of fields.
 
-Daemons and launchers of 0.12 pass these texts on and compare their beginnings, so they must never be reworded. No
+Daemons and launchers of 0.13 pass these texts on and compare their beginnings, so they must never be reworded. No
 other decision may depend on a sentence of ours. tests/daemon/sim/test_scrambled.py checks the daemon and the launcher.
 """
 

@@ -25,11 +25,13 @@ from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
+from rendezvousd.common.vitals import CHAOS
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.job import Job
+from rendezvousd.core.persistence.earlier_causes import BY_CHAOS
 from rendezvousd.core.status import goodput
 from rendezvousd.core.status.goodput import Doing, TimeCorrections
-from rendezvousd.core.status.history import Activity, JobEvent
+from rendezvousd.core.status.history import Activity, JobEvent, JobEventKind
 from rendezvousd.engine.history import History, JobHistory, Recorded
 from rendezvousd.leader import timeline_records
 from rendezvousd.leader.timeline_records import STATE, Versioned
@@ -109,7 +111,7 @@ class KeptHistories:
         chunks = {}
         for name in sorted(records.keys() - {STATE}):
             found = msgspec.json.decode(records[name], type=Events)
-            events += [Recorded(job.run_id, job.uid, seq, unix_s, event) for seq, unix_s, event in found]
+            events += [Recorded(job.run_id, job.uid, seq, unix_s, _with_by(event)) for seq, unix_s, event in found]
             chunks[name] = (len(found), found[-1][0])
         self._chunks[job.uid], self._versions[job.uid] = chunks, None
         now, gap_s = self._history.now(), max(0.0, self._history.unix() - state.unix_s)
@@ -220,6 +222,13 @@ class KeptHistories:
             ledger=history.corrections,
         )
         return msgspec.json.encode(state)
+
+
+def _with_by(event: JobEvent) -> JobEvent:
+    """Return a stored event with its field `by`. Releases up to 0.12 have named --chaos only in the text."""
+    if event.kind is JobEventKind.ROUND_BROKE and not event.by and BY_CHAOS in event.text:
+        return msgspec.structs.replace(event, by=CHAOS)
+    return event
 
 
 async def _load(what: str, stores: DurableStores) -> dict[JobUid, dict[str, bytes]]:

@@ -33,10 +33,12 @@ from pathlib import Path
 from rdzv.node.cli.command import EntryPoint
 
 HERE = Path(__file__).parent
-RELEASES = [f"0.{number}" for number in range(1, 13)]
+RELEASES = [f"0.{number}" for number in range(1, 14)]
 LAST = RELEASES[-1]
 # Of the releases whose programs the tests run: the oldest one that is served, and the last one.
-COMMITS = {"0.12": "3b93aaad"}
+COMMITS = {"0.13": "79e0562e"}
+# The chart of this release has an etcd without TLS, whose data an upgrade keeps.
+PLAIN_ETCD = {"0.12": "3b93aaad"}
 TRAININGS = HERE / "trainings.py"
 # Stands for the folder of the recording in the JSON files of a training.
 FOLDER = b"@FOLDER@"
@@ -51,7 +53,8 @@ LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 def check_out(version, directory):
     """Extract a release, and return the environment in which its programs run. Raises CalledProcessError."""
     directory.mkdir(exist_ok=True)
-    archive = subprocess.run(["git", "archive", COMMITS[version]], cwd=HERE.parents[1], capture_output=True, check=True)
+    commit = (COMMITS | PLAIN_ETCD)[version]
+    archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True, check=True)
     subprocess.run(["tar", "--extract", f"--directory={directory}"], input=archive.stdout, check=True)
     # Release 0.12 reads its version from the metadata, and would find that of the installed package.
     (metadata := directory / f"rendezvousd-{version}.0.dist-info").mkdir(exist_ok=True)

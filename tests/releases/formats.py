@@ -3,18 +3,14 @@
 import contextlib
 import sqlite3
 import tempfile
-from importlib.util import find_spec
 
 import msgspec
 
-from rendezvousd.leader import kept_history, timeline_records
+from rendezvousd.backends import local_file
+from rendezvousd.core.persistence import records
+from rendezvousd.engine.accounts import Account
+from rendezvousd.leader import kept_accounts, kept_history, timeline_records
 
-if find_spec("rendezvousd.core.persistence") is not None:
-    from rendezvousd.core.persistence import records
-else:  # 0.12
-    from rendezvousd.core import records
-
-LAST_WORDS = [timeline_records.LastWords] if timeline_records.VERSION > (1, 0) else []
 FORMATS = {
     "record": (
         [records.StoredHead, *records.LISTS.values(), *records.SINGLES.values()],
@@ -22,18 +18,11 @@ FORMATS = {
     ),
     "history": ([kept_history.State, kept_history.Events], kept_history.VERSION),
     "timeline": (
-        [timeline_records.State, timeline_records.Points, timeline_records.RoundRecord, *LAST_WORDS],
+        [timeline_records.State, timeline_records.Points, timeline_records.RoundRecord, timeline_records.LastWords],
         timeline_records.VERSION,
     ),
+    "account": ([Account], (int(kept_accounts.VERSION), 0)),
 }
-RENAMED = {"TimeCorrections": "Ledger"}  # formats.txt has the names of the classes in its release. No record has them
-HAS_STATE_FOLDER = find_spec("rendezvousd.backends.local_file") is not None  # 0.12 has none, and stores no accounts
-if HAS_STATE_FOLDER:
-    from rendezvousd.backends import local_file
-    from rendezvousd.engine.accounts import Account
-    from rendezvousd.leader import kept_accounts
-
-    FORMATS["account"] = ([Account], (int(kept_accounts.VERSION), 0))
 
 
 def database():
@@ -50,12 +39,10 @@ def database():
 
 
 def stored():
-    if HAS_STATE_FOLDER:
-        yield from database()
+    yield from database()
     for what, (types, (major, newest)) in FORMATS.items():
         yield from (f"version {what} {major}.{minor}" for minor in range(newest + 1))
-        for class_name, it in msgspec.json.schema_components(types)[1].items():
-            name = RENAMED.get(class_name, class_name)
+        for name, it in msgspec.json.schema_components(types)[1].items():
             yield from (f"stored {what} {name}.{key}" for key in (*it.get("properties", ()), *it.get("enum", ())))
             yield f"stored {what} {name} requires ({', '.join(it.get('required', ()))})"
 

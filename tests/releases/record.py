@@ -9,6 +9,7 @@ state.pt       a file of `State.save`
 trainings/     the output folder of each kind in trainings.py, and what the release makes of it;
                also those of requeued.py, and how the recording machine rounds
 bucket.tar.xz  see chains.py, also for finished.tar.xz and bad-hosts; this needs root and bindfs
+state/         see state_folder.py, also for state.json and launcher.json
 
 It also replaces surface.txt and formats.txt beside this file; see surface.py and formats.py.
 """
@@ -46,6 +47,7 @@ from tests.releases import (
     check_out,
     lineage_of,
     results,
+    state_folder,
     unpack_training,
     variables_of,
 )
@@ -197,6 +199,18 @@ def record_training(version, kind):
         (folder / f"{kind}.json").write_text(json.dumps(resumed) + "\n")
 
 
+def record_stepping_aside(version):
+    """Keep the files of a training from which the release has stepped aside, with the record of the cause."""
+    RECORDING.mkdir()
+    try:
+        unpack_training("0.10", "folds_shared", RECORDING)
+        assert train("resume", RECORDING, "folds_shared") != 0
+        assert list(RECORDING.rglob("*.cause"))
+        pack("folds_shared", HERE / version / "trainings" / "folds_shared.tar.xz")
+    finally:
+        shutil.rmtree(RECORDING)
+
+
 def main(version):
     folder = HERE / version
     folder.mkdir()
@@ -219,7 +233,9 @@ def main(version):
         for kind in (*KINDS, *REQUEUED, *SINCE_0_9, *SINCE_0_10):
             record_training(version, kind)
         (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
+        record_stepping_aside(version)
         chains.record(version)
+        state_folder.record(version, Path(name))
         for facts in ("surface", "formats"):
             (HERE / f"{facts}.txt").write_bytes(subprocess.check_output([sys.executable, HERE / f"{facts}.py"]))
 

@@ -8,6 +8,7 @@ import pytest
 
 from rdzv.node.launcher.events import hosts_file
 from rdzv.rescue.saved import listing
+from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from tests.releases import (
     HERE,
@@ -29,6 +30,7 @@ from tests.support.slow import slow
 WITH_TRAININGS = [version for version in RELEASES if (HERE / version / "trainings").exists()]
 WITH_CHAINS = [version for version in RELEASES if (HERE / version / "bucket.tar.xz").exists()]
 WITH_GAPS = [version for version in RELEASES if (HERE / version / "trainings/loop_gap.json").exists()]
+WITH_CAUSES = RELEASES[RELEASES.index("0.13") :]
 # The files have step 6 of 12. A trainer repeats the step of its rescue.
 FIRST_STEPS = {"dictionary": 7, "state": 7, "saved": 7, "accelerator": 7, "trainer": 6, "ended": 12, "lightning": 6}
 
@@ -96,6 +98,16 @@ def test_those_that_have_shared_a_path_step_aside(jobs):
     assert node.printed("--rescue steps aside: the script has changed .*best.pt")
     assert not list(jobs.directory.glob("folds_shared-*.json"))
     assert "resuming from" not in requeue_as_released(jobs, "0.10", "folds_shared")
+
+
+@pytest.mark.parametrize("version", WITH_CAUSES)
+def test_a_training_from_which_a_release_has_stepped_aside_keeps_its_cause(tmp_path, version):
+    unpack_training(version, "folds_shared", tmp_path)
+    (path,) = tmp_path.rglob("*.cause")
+    folder = Folder(path.with_suffix(""))
+    assert folder.read(".cause") == json.loads(path.read_text())
+    assert folder.read(".cause")["key"]
+    assert folder.read()["is_aside"]
 
 
 @pytest.mark.slow

@@ -60,8 +60,8 @@ def replace_in_step_4(jobs, env, replace, *options):
 )
 def test_the_launcher_of_a_release_ends_with_a_line_after_an_upgrade(jobs, released, tmp_path, options):
     node = replace_in_step_4(jobs, released, lambda: install(tmp_path / "release"), *options.split())
-    assert node.ends() == USAGE
-    assert f"left the job: the workers have rendezvousd {VERSION}, and their launcher has {OLDEST}" in node.text()
+    assert node.ends() == RUN_AGAIN
+    assert f"this launcher has release {OLDEST}.0; its workers would have {VERSION}" in node.text()
     assert "round 3" not in node.text()
 
 

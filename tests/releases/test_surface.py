@@ -12,17 +12,7 @@ from tests.releases.surface import gone, shows, surface
 from tests.support.paths import ROOT
 
 # Each fact of surface.txt that is gone, and a name that its upgrade step in CHANGELOG.md has. Empty it at a release.
-REMOVED = {
-    **{
-        f"route /rendezvousd.v1.Rendezvous/{call}": call
-        for call in ("Close", "GetJob", "ListJobs", "Restart", "WatchJob")
-    },
-    "rdzv-conf node_name": "--node-name",
-    "proto LeaveRequest.node_name = 3, type 9": "LeaveRequest.node_name",
-    "proto Assigned.oldest_node = 18, type 9": "Assigned.oldest_node",
-    "proto JobWork.hangs = 7, type 13": "JobWork.hangs",
-    "proto Work.has_resumed = 50, type 8": "Work.has_resumed",
-}
+REMOVED = {}
 
 
 def released(name):

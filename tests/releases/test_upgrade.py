@@ -48,13 +48,13 @@ def test_the_tests_run_the_oldest_and_the_last_release():
     assert COMMITS.keys() == {OLDEST, LAST}
 
 
-@pytest.mark.parametrize("release", ["0.11.0", "", "0.12.0", "1.0.0rc1"])
+@pytest.mark.parametrize("release", ["0.12.0", "", "0.13.0", "1.0.0rc1"])
 def test_a_daemon_refuses_only_a_launcher_that_names_a_release_before_the_oldest(jobs, release):
     words = (f"--rdzv-endpoint={serve(jobs, *DAEMON)}", "--rdzv-id=job", "--no-python", "true")
     node = jobs.start("a", sys.executable, "-c", NAMED, release, *words)
-    assert node.ends() == (USAGE if release == "0.11.0" else 0)
-    line = f"this node has release 0.11.0, and rendezvousd {VERSION} serves {OLDEST} and later: upgrade the node"
-    assert (line in node.text()) == (release == "0.11.0")
+    assert node.ends() == (USAGE if release == "0.12.0" else 0)
+    line = f"this node has release 0.12.0, and rendezvousd {VERSION} serves {OLDEST} and later: upgrade the node"
+    assert (line in node.text()) == (release == "0.12.0")
 
 
 def test_a_launcher_refuses_a_daemon_before_the_oldest_release(jobs):
@@ -67,9 +67,11 @@ def test_a_launcher_refuses_a_daemon_before_the_oldest_release(jobs):
 
 def test_an_option_that_the_daemon_does_not_know_is_refused(jobs: JobHarness) -> None:
     endpoint = serve(jobs, sys.executable, "-c", EARLIER)
-    node = jobs.launch("a", endpoint=endpoint, options=["--hang-timeout=60"])
+    node = jobs.launch(
+        "a", endpoint=endpoint, options=["--nnodes=1:2", "--checkpoint-dir=out", "--resume-args=--resume"]
+    )
     assert node.ends() == USAGE
-    node.prints(f"has version {VERSION} and uses --hang-timeout, which rendezvousd {VERSION} does not know")
+    node.prints(f"has version {VERSION} and uses --resume-args, which rendezvousd {VERSION} does not know")
 
 
 def test_workers_train_on_while_their_etcd_daemon_is_upgraded(jobs, tmp_path, released):

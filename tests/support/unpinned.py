@@ -41,10 +41,17 @@ def main() -> None:
     (packages,) = DIRECTORY.glob("venv/lib/*/site-packages")
     (packages / "tools.pth").write_text(sysconfig.get_path("purelib") + "\n")
     tests = [test for group in TESTS.values() for test in group]
-    try:
-        made.test("-n", "4", "--dist=loadgroup", "-m", "not slow and not system", *tests)
-        made.test("-m", "system and not slow", *TESTS["nvidia-ml-py"])  # its stand-in needs a compiler
-    except subprocess.CalledProcessError:
+    runs = (
+        ("-n", "4", "--dist=loadgroup", "-m", "not slow and not system", *tests),
+        ("-m", "system and not slow", *TESTS["nvidia-ml-py"]),  # its stand-in needs a compiler
+    )
+    has_failed = False
+    for arguments in runs:
+        try:
+            made.test(*arguments)
+        except subprocess.CalledProcessError:
+            has_failed = True
+    if has_failed:
         sys.exit("If `make test` passes, compare the versions above with constraints.txt.")
 
 

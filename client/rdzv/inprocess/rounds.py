@@ -306,9 +306,6 @@ class World:
                 _store(loop).wait([self._count("there")])
             loop.need_groups().form(backend, options, loop.store, survives=loop.link is not None, round_=present)
         loop.need_groups().connect(loop.check)
-        if loop.store is not None and self._state is not None and _has_round_store():
-            # An older peer reads this count. If a worker is missing from it, that peer makes other collectives.
-            loop.store.add(f"newer/{loop.made}", 1)
         member = GroupWorker(
             has_state=loop.has_state,
             device=default_device(),

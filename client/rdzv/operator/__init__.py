@@ -5,7 +5,6 @@ client.py        finds the leading daemon, and calls it
 finding.py       finds the daemon of a command without an endpoint
 failures.py      exit codes
 records.py       what is shown, as values with a JSON schema
-earlier_wording.py  reads the messages of 0.12
 show.py          commands that show jobs, nodes and daemons
 accounts.py      reads what a daemon keeps of ended jobs
 follow.py        commands that wait for changes

@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from rdzv.operator import earlier_wording
 from rdzv.operator.bottlenecks import RankTime
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
@@ -297,7 +296,6 @@ DOCUMENTS: dict[str, Any] = {
 
 
 def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
-    earlier_wording.add_fields(view)
     spent = [
         TimeSpent(activity=ACTIVITIES[it.activity], after=CAUSES.get(it.cause, ""), seconds=it.ms / 1000)
         for it in view.time_spent
@@ -404,7 +402,7 @@ def event(it: pb.JobEvent) -> Event:
         text=it.text,
         round=it.round,
         node=it.node_name,
-        by=earlier_wording.by(it),
+        by=it.by,
         cause=CAUSES.get(it.cause, ""),
         restarts_used=it.restarts_used,
     )

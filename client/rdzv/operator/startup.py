@@ -5,7 +5,6 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Iterator
 
-from rdzv.operator import earlier_wording
 from rdzv.operator.client import Client
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import NotPreloaded, Startup
@@ -78,7 +77,7 @@ def _record(node: str, it: pb.Startup) -> Startup:
                 package=each.package,
                 reason=each.reason,
                 cost_s=each.cost_ms / 1000 or None,
-                is_untested=earlier_wording.is_untested(each),
+                is_untested=each.is_untested,
             )
             for each in it.not_preloaded
         ],

@@ -9,7 +9,7 @@ resources:
 images:
   - name: rendezvousd
     newName: registry.example.com/rendezvousd
-    newTag: 0.13.0
+    newTag: 0.14.0
 # These files have your secrets. docs/clusters/kubernetes.md shows how to make them.
 secretGenerator:
   - name: rendezvousd-tokens

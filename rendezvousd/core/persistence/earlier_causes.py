@@ -10,7 +10,7 @@ from rendezvousd.core.persistence.records import StoredCause
 
 _REFUSED_STEP = re.compile(r"step (\d+) has gradients that are not finite")
 _TRY_NOTE = re.compile(r"(?:(.*); )?(outage: .*)", re.DOTALL)
-_BY_CHAOS = " (after a fault of --chaos)"
+BY_CHAOS = " (after a fault of --chaos)"
 
 
 def with_fields(cause: StoredCause) -> StoredCause:
@@ -21,4 +21,4 @@ def with_fields(cause: StoredCause) -> StoredCause:
         cause = replace(cause, refused_step=int(step[1]))
     if notes := _TRY_NOTE.fullmatch(cause.note):
         cause = replace(cause, note=notes[1] or "", try_note=notes[2])
-    return replace(cause, by_chaos=True) if _BY_CHAOS in cause.text else cause
+    return replace(cause, by_chaos=True) if BY_CHAOS in cause.text else cause

@@ -10,6 +10,7 @@ import pytest
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.core.job import Job
+from rendezvousd.core.status.history import JobEvent, JobEventKind
 from rendezvousd.engine.history import History
 from rendezvousd.leader import kept_history
 from rendezvousd.leader.kept_history import KeptHistories
@@ -86,5 +87,22 @@ def test_the_next_leader_continues_the_history(tmp_path: Path, monkeypatch: pyte
                 state = (await client.range(PREFIX + one.uid.encode() + b"/state")).kvs[0]
                 async with kept.kept([]):  # the job is gone
                     await gone(client, state)
+
+    asyncio.run(story())
+
+
+def test_a_break_by_chaos_that_0_12_has_stored_names_it(tmp_path: Path) -> None:
+    async def story() -> None:
+        with etcd(tmp_path) as cluster:
+            async with connected(cluster.access()) as client:
+                one, clocks = job("one"), Clocks(uptime_s=5000)
+                history, kept = await next_leader(client, clocks)
+                history.record(None, one, [])
+                for text in ("round 1 broke: rank 1 died (after a fault of --chaos)", "round 2 broke: rank 1 died"):
+                    history.add(one, JobEvent(kind=JobEventKind.ROUND_BROKE, text=text))
+                async with kept.kept([]):
+                    pass
+                history, _ = await next_leader(client, clocks, one)
+                assert [it.event.by for it in history.of(one)[-2:]] == ["--chaos", ""]
 
     asyncio.run(story())

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import shutil
-import socket
 import sqlite3
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotStored
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
+from tests.releases.state_folder import folder_of
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
 from tests.support.etcd import etcd
@@ -30,11 +30,6 @@ from tests.support.wire.node import cast
 @pytest.fixture
 def listen():
     return f"127.0.0.1:{free_port()}"
-
-
-def folder_of(listen):
-    name = f"{socket.gethostname()}_{listen.partition(':')[2]}"
-    return Path(os.environ["XDG_STATE_HOME"], "rendezvousd", "daemons", name)
 
 
 def test_a_hosted_daemon_keeps_memory():

@@ -174,23 +174,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
 
     Add only a new option. With a released one, launchers would be refused by daemons that have served them.
     """
-    found = {
-        "--drain-grace": bool(options.drain_signals),
-        "--hang-timeout": options.hang_limits.exist,
-        "--health-command": bool(options.health_command),
-        "--late-seats": options.late_seats,
-        "--resume-args": bool(options.resume_args) and options.max_nodes > 1,
-        "--node-multiple": options.node_multiple > 1,
-        "--on-event": bool(options.on_event),
-        "--bad-hosts-file": bool(options.bad_hosts_file),
-        "--outage-timeout": bool(options.outage_timeout_s),
-        "--segment-size": options.segment_size > 0,
-        "--service": bool(options.service),
-        "--needs": bool(options.needs),
-        "--ready-command": bool(options.ready_command),
-        "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
-        "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
-    }
+    found = {"--resume-args": bool(options.resume_args) and options.max_nodes > 1}
     return [name for name, used in found.items() if used]
 
 

@@ -438,7 +438,7 @@ class Session:
 
     async def _receive(self, raw: bytes, channel: Any, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
-        if not message.explain_kind and not message.HasField("removed"):  # each daemon since OLDEST sends it
+        if not message.explain_kind and not message.HasField("removed"):  # only a daemon before OLDEST omits it
             raise (_Left if self._leader.daemon_id else _Refused)(messages.old_daemon(str(endpoint)))
         self._follow_run_id(message)
         sent_at = self._sent_heartbeats.answered(message.ack_seq)

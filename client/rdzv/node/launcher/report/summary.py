@@ -36,11 +36,7 @@ def causes(page: dict[str, Any] | None, end: Exit) -> SummarySection:
             items.append(_with_exception(end.cause.text, end.cause.failure.text if end.cause.failure else ""))
         return SummarySection("Causes", "The daemon was lost, and with it the history of the job.", items)
     # Only the events outlive a failover.
-    texts = {
-        number: text[more[2] :] if more[2:] else text.partition(" broke: ")[2]  # the wording of a daemon of 0.12
-        for _, _, kind, number, text, *more in page["events"]
-        if kind == "round broke"
-    }
+    texts = {number: text[at:] for _, _, _, number, text, _, _, *cause_at in page["events"] for at in cause_at}
     texts |= {round_["number"]: round_["cause"] for round_ in page["timeline"]["rounds"] if round_["cause"]}
     rounds: dict[str, list[str]] = {}
     for number in sorted(texts, reverse=True):
