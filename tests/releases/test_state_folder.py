@@ -15,8 +15,9 @@ from rendezvousd.v1 import store_pb2
 from tests.releases import HERE, RELEASES
 from tests.releases.state_folder import END, JOB, folder_of, story
 from tests.support.daemon import daemon
+from tests.support.etcd import until
 from tests.support.ports import free_port
-from tests.support.wire.calls import call
+from tests.support.wire.calls import call, status
 from tests.support.wire.node import arrive, cast
 
 pytestmark = pytest.mark.parametrize("version", RELEASES[RELEASES.index("0.13") :])
@@ -56,6 +57,7 @@ def test_a_job_that_was_marked_live_continues_with_its_store(tmp_path, version):
         async with cast(endpoint) as make:
             await arrive(node := make("live", "c", "1"))
             assert node.desired_state.job_uid == scope.job_uid
+            await until(lambda: status(endpoint, "Store/MultiGet", scope=scope, keys=["best/ü"]) == "OK")
             assert call(endpoint, "Store/MultiGet", scope=scope, keys=["best/ü"]).values == [bytes(range(256))]
 
     with daemon(tmp_path, listen=restored(version)) as served:
