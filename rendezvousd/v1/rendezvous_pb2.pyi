@@ -3915,6 +3915,7 @@ class DaemonView(google.protobuf.message.Message):
     HOSTED_BY_FIELD_NUMBER: builtins.int
     TROUBLE_FIELD_NUMBER: builtins.int
     REFUSED_NODES_FIELD_NUMBER: builtins.int
+    MISSING_STATE_FIELD_NUMBER: builtins.int
     daemon_id: builtins.str
     """as in DesiredState"""
     version: builtins.str
@@ -3937,6 +3938,8 @@ class DaemonView(google.protobuf.message.Message):
     """the node whose launcher hosts it; empty: a standing daemon"""
     trouble: builtins.str
     """what is wrong with its backend, for people; empty: nothing is known to be"""
+    missing_state: builtins.str
+    """why it may lack cordons, stores and ended jobs of earlier daemons; empty: it has them"""
     @property
     def refused_nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RefusedNode]:
         """the last few, newest first"""
@@ -3957,8 +3960,9 @@ class DaemonView(google.protobuf.message.Message):
         hosted_by: builtins.str = ...,
         trouble: builtins.str = ...,
         refused_nodes: collections.abc.Iterable[global___RefusedNode] | None = ...,
+        missing_state: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["backend", b"backend", "daemon_id", b"daemon_id", "explain", b"explain", "hosted_by", b"hosted_by", "jobs", b"jobs", "leader", b"leader", "leads", b"leads", "nodes", b"nodes", "refused_nodes", b"refused_nodes", "run_id", b"run_id", "trouble", b"trouble", "up_ms", b"up_ms", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["backend", b"backend", "daemon_id", b"daemon_id", "explain", b"explain", "hosted_by", b"hosted_by", "jobs", b"jobs", "leader", b"leader", "leads", b"leads", "missing_state", b"missing_state", "nodes", b"nodes", "refused_nodes", b"refused_nodes", "run_id", b"run_id", "trouble", b"trouble", "up_ms", b"up_ms", "version", b"version"]) -> None: ...
 
 global___DaemonView = DaemonView
 
@@ -4969,6 +4973,7 @@ class JobView(google.protobuf.message.Message):
     TRIED_CAUSE_FIELD_NUMBER: builtins.int
     ALERT_IS_STANDING_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
+    SCRIPT_FIELD_NUMBER: builtins.int
     checkpoint_age_ms: builtins.int
     awaits_save: builtins.str
     """as in JobWork"""
@@ -5029,6 +5034,8 @@ class JobView(google.protobuf.message.Message):
     """the alert "bad-node" says that a host is bad or may be, as `oddity` does"""
     report: builtins.str
     """for people: the path of the job's report, with its node; empty: no node has written one"""
+    script: builtins.str
+    """with its arguments, for people. Only the record of a daemon that a launcher hosts has it"""
     @property
     def checkpoint(self) -> global___Checkpoint:
         """the newest one that its script has saved"""
@@ -5135,9 +5142,10 @@ class JobView(google.protobuf.message.Message):
         tried_cause: builtins.str = ...,
         alert_is_standing: builtins.bool | None = ...,
         report: builtins.str = ...,
+        script: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "alert_is_standing", b"alert_is_standing", "break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "script", b"script", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_alert_is_standing", b"_alert_is_standing"]) -> typing.Literal["alert_is_standing"] | None: ...
 
 global___JobView = JobView
