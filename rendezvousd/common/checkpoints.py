@@ -6,49 +6,136 @@ and a new daemon from the nodes. The protocol has a message with the name of eac
 
 from __future__ import annotations
 
+import re
+from itertools import combinations
+
 from msgspec import Struct
+from msgspec.structs import replace
 
 from rendezvousd.common.text import age_text, one_line
 
-KEPT = 8  # checkpoints of a job
+KEPT = 20  # saves of a job
+SERIES_KEPT = 4  # of those that ranks have loaded
 PATH_CHARS = 4096
+_RANK = re.compile(r"((?<![a-z])rank[-_=]?)\d+")
+_DATED = re.compile(r".*(\d\d[-_:]\d\d[-_:]\d\d|(?<!\d)(20\d{6}[-_T]?\d{4,6}|1\d{9})(?!\d))[^/]*(?=/|$)")
+_DIGITS = re.compile(r"\d+")
 
 
 class Checkpoint(Struct, frozen=True, kw_only=True):
-    """One that a worker of this job has saved."""
+    """One save of this job. The file of one rank stands for those of all."""
 
-    path: str
+    path: str  # it may have surrogates, as from os.fsdecode
     round: int = 0
     mark: int = 0  # grows with the steps of that round
     step: int | None = None  # of the training; None: unknown
     unix_s: int = 0  # by the clock of its node, for people
     interval_s: int = 0  # since the checkpoint before it, or since the first step of its round
+    world_size: int = 0  # 0: unknown, and so are the flags
+    is_torn: bool = False  # a rank has not finished it
+    lacks_optimizer: bool = False
+    is_spare: bool = False  # it is saved beside the regular ones, such as the best one
+    is_shard: bool = False  # it needs the files of other ranks
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the job has saved it after a step. The steps of some scripts show only in their saves."""
+        return self.mark > 0 or (bool(self.step) and not self.is_spare)
+
+    @property
+    def worth(self) -> tuple[bool, bool, bool]:
+        """A save with a greater value beats a newer one."""
+        return self.is_trained, not self.is_spare, not self.lacks_optimizer
 
 
 class Checkpoints(Struct, frozen=True, kw_only=True):
+    """The record of a job's saves."""
+
     saved: tuple[Checkpoint, ...] = ()  # the newest first
     opened_round: int = 0  # the last one whose workers have loaded the newest checkpoint, or any if it is guarded
     resume_round: int = 0  # the last one for which the first node has searched --checkpoint-dir
     resume_path: str = ""  # what it has found; empty: nothing
+    resume_is_file: bool = False
+    resume_origin: str = ""  # for people: the other job that has saved it
+    loaded: tuple[Checkpoint, ...] = ()  # by ranks that then trained: the least and the greatest step of each series
 
     @property
     def newest(self) -> Checkpoint | None:
-        return self.saved[0] if self.saved else None
+        """The whole save from which the job would resume."""
+        return _best(self.saved)
 
     def merge(self, other: Checkpoints) -> Checkpoints:
-        """Return what both know. Of two reports of the same save, that of `self` stays."""
+        """Return what both know. Of two reports of the same save, that of `self` stays, unless the other one shows that
+        it is torn."""
         if other in (self, NO_CHECKPOINTS):
             return self
         by_path: dict[str, Checkpoint] = {}
-        for saved in sorted((*self.saved, *other.saved), key=lambda saved: (-saved.round, -saved.mark)):
-            by_path.setdefault(saved.path, saved)
-        resume = other if other.resume_round > self.resume_round else self
-        return Checkpoints(
-            saved=tuple(by_path.values())[:KEPT],
+        for saved in sorted((*self.saved, *other.saved), key=lambda it: (-it.round, -it.mark)):
+            first = by_path.setdefault(key := _RANK.sub(r"\1", saved.path), saved)
+            if (first.round, first.mark) == (saved.round, saved.mark) and _corrects(saved, first):
+                by_path[key] = saved
+        kept = tuple(by_path.values())
+        if len(kept) > KEPT:  # weights that are saved in each step must not displace the state
+            best = _best(kept)
+            kept = kept[:KEPT] if best is None or best in kept[:KEPT] else (*kept[: KEPT - 1], best)
+        apart = {saved for pair in scattered(kept) for saved in pair}
+        resume = max(self, other, key=lambda it: (it.resume_round, it.resume_is_file, bool(it.resume_origin)))
+        return replace(
+            resume,
+            saved=tuple(replace(saved, is_torn=True) if saved in apart else saved for saved in kept),
             opened_round=max(self.opened_round, other.opened_round),
-            resume_round=resume.resume_round,
-            resume_path=resume.resume_path,
+            loaded=_extremes((*self.loaded, *other.loaded)),
         )
+
+
+def _corrects(report: Checkpoint, known: Checkpoint) -> bool:
+    """Compare two reports of one save. A peer of release 0.13 drops the flags, a script may try a failed save again,
+    and a node may see only the weights."""
+    if not (report.world_size and known.world_size):
+        return bool(report.world_size)
+    if report.path == known.path and report.is_torn != known.is_torn and report.unix_s != known.unix_s:
+        return report.unix_s > known.unix_s
+    return (report.is_torn, known.lacks_optimizer) > (known.is_torn, report.lacks_optimizer)
+
+
+def _best(saves: tuple[Checkpoint, ...]) -> Checkpoint | None:
+    whole = (it for it in saves if not it.is_torn and not (it.is_spare and it.lacks_optimizer))
+    return max(whole, key=lambda it: it.worth, default=None)
+
+
+def scattered(saves: tuple[Checkpoint, ...]) -> list[tuple[Checkpoint, Checkpoint]]:
+    """Return the pairs of shards of one step whose folders differ only in a date or a time.
+
+    Rule "One folder for a step": Shards of one step under different dated folders are no checkpoint.
+    Why: Each rank has named the folder by its own clock, and no folder has all shards.
+    Checked in tests/daemon/unit/core/scaling/test_saves.py.
+    """
+    dated = [(it, found[0]) for it in saves if it.is_shard and (found := _DATED.match(_RANK.sub(r"\1", it.path)))]
+    return [
+        (one, other)
+        for (one, folder), (other, other_folder) in combinations(dated, 2)
+        if (one.round, one.mark) == (other.round, other.mark)
+        and folder != other_folder
+        and _DIGITS.sub("", folder) == _DIGITS.sub("", other_folder)
+        and (one.mark or one.step == other.step is not None)
+    ]
+
+
+def _extremes(loads: tuple[Checkpoint, ...]) -> tuple[Checkpoint, ...]:
+    last = max((it.round for it in loads), default=0)
+    series: dict[str, list[Checkpoint]] = {}
+    for load in sorted((it for it in loads if it.round == last), key=lambda it: it.step or 0):
+        series.setdefault(_DIGITS.sub("", load.path), []).append(load)
+    ends = [(found[0], max(found, key=lambda it: it.step or 0)) for _, found in sorted(series.items())]
+    ends.sort(key=lambda pair: pair[0] is pair[1])
+    return tuple(load for pair in ends[:SERIES_KEPT] for load in dict.fromkeys(pair))
+
+
+def unequal_loads(known: Checkpoints) -> tuple[Checkpoint, Checkpoint] | None:
+    """Return two checkpoints of one series with different steps, from which ranks of one round have trained on. Roles
+    with their own series, such as an actor and its critic, may rightly differ."""
+    pairs = combinations(known.loaded, 2)
+    return next((pair for pair in pairs if len({_DIGITS.sub("", load.path) for load in pair}) == 1), None)
 
 
 NO_CHECKPOINTS = Checkpoints()

@@ -36,6 +36,7 @@ NO_RETRY = "no-retry"  # another start would repeat it
 NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a greater step
 WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
 OVERWRITE = "overwrite"  # the worker lives, has not resumed, and was about to replace a checkpoint of its job
+NO_RESUME = "no-resume"  # the worker was not started, because its checkpoint cannot be chosen
 NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose gradients are not finite
 DIVERGED = "diverged"  # the same, and the step is tried no more
 IN_DOUBT = "in-doubt"  # the worker lives, and neither its rescue nor a start without it gives the right result
@@ -43,7 +44,7 @@ PROBED = "probed"  # the worker lives, and has made the one update of a round wi
 MISTAKE = "mistake"  # the command line of a service is wrong
 UNREADY = "unready"  # the worker was not started, because a service was not ready in time
 # A restart would not help, so the job fails even if restarts are left.
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, OVERWRITE, DIVERGED, MISTAKE, IN_DOUBT)
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, OVERWRITE, DIVERGED, MISTAKE, IN_DOUBT, NO_RESUME)
 
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")

@@ -17,7 +17,7 @@ from rendezvousd.core.membership.node import Departure, Node, NodeUid
 from rendezvousd.core.membership.state import Ending, Seat
 from rendezvousd.core.rescue import rescue, shards
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import growth
+from rendezvousd.core.scaling import growth, saves
 
 
 class Assigned(Struct, frozen=True):
@@ -135,7 +135,9 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
         readiness.is_awaited(job),
         job.scaling.change is not None,
         job.scaling.checkpoints.resume_round,
-        job.scaling.checkpoints.opened_round if not job.spec.max_restarts else 0,  # a guard may wait for it
+        # A guard may wait for it.
+        job.scaling.checkpoints.opened_round if not job.spec.max_restarts or job.scaling.checkpoints.resume_path else 0,
+        saves.save_moves(job),
         plan,
         job.retry_at,
         job.scaling.decisions.number,

@@ -13,6 +13,7 @@ from rendezvousd.common.model import (
     IN_DOUBT,
     MISTAKE,
     NO_PROGRESS,
+    NO_RESUME,
     NO_RETRY,
     NOT_FINITE,
     OOM,
@@ -52,6 +53,7 @@ OPTIONS = {
     MISTAKE: "",
     IN_DOUBT: "",
     OVERWRITE: "",
+    NO_RESUME: "",
 }
 OF_LIVE_WORKERS = {
     OVERWRITE: "was about to overwrite a checkpoint of this job",
@@ -62,6 +64,7 @@ OF_LIVE_WORKERS = {
 WITH_REASON = {
     SPAWN: "could not be started",
     MISTAKE: "has a mistake in its command line",
+    NO_RESUME: "was not started",
     IN_DOUBT: "cannot go on with --rescue",
 }
 # Characters that are shown of that reason.

@@ -50,6 +50,7 @@ class ScalingWork(Struct, frozen=True, kw_only=True):
     world_sizes: tuple[int, int, bool] | None = None
     checkpoints: Checkpoints = NO_CHECKPOINTS  # unless this daemon has sent the same
     unsaved: Unsaved | None = None  # while the daemon asks, or wants an agreed stop; None: no save is worth a wait
+    is_saving: bool = False  # a save of its workers moves, and may need those of other nodes
     decisions: Decisions = Decisions()  # as an earlier daemon has sent them
 
 

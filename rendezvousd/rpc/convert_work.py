@@ -71,6 +71,7 @@ def _common_work(it: pb.Work) -> Work:
             if it.HasField("checkpoints")
             else _IDLE.for_scaling.checkpoints,
             unsaved=read_unsaved(it),
+            is_saving=it.is_saving,
         ),
         for_status=StatusWork(
             reached=reached if it.HasField("reached") else None,

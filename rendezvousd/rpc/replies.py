@@ -167,13 +167,15 @@ def add_unity(message: pb.DesiredState, job: Job) -> None:
 
 
 def add_verdict(message: pb.DesiredState, job: Job) -> None:
-    """Add what nodes keep for the next daemon."""
+    """Add what nodes keep for the next daemon, and whether a save moves."""
     if job.scaling.decisions.number:
         message.work.decisions.CopyFrom(decisions_pb(job.scaling.decisions))
     if job.failures.pauses != NO_PAUSES:
         message.work.pauses.CopyFrom(pauses_pb(job.failures.pauses))
     if job.scaling.checkpoints != NO_CHECKPOINTS:
         message.work.checkpoints.CopyFrom(checkpoints_pb(job.scaling.checkpoints))
+    if saves.save_moves(job):
+        message.work.save_moves = True
     if job.failures.streak.round:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job))))
 

@@ -250,7 +250,8 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
     )
     _add_parts(view, job)
     if (newest := job.scaling.checkpoints.newest) is not None:
-        view.checkpoint.CopyFrom(pb.Checkpoint(**asdict(newest)))
+        path = newest.path.encode(errors="backslashreplace").decode()
+        view.checkpoint.CopyFrom(pb.Checkpoint(**asdict(newest) | {"path": path}))
         view.checkpoint_age_ms = max(0, int((engine.history.unix() - newest.unix_s) * 1000))
     if round_ is not None:
         view.world_size = round_.world_size

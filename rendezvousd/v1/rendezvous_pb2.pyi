@@ -1207,6 +1207,7 @@ class Work(google.protobuf.message.Message):
     SERVICE_FIELD_NUMBER: builtins.int
     CHECKPOINTS_FIELD_NUMBER: builtins.int
     UNSAVED_FIELD_NUMBER: builtins.int
+    IS_SAVING_FIELD_NUMBER: builtins.int
     PROGRAM_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
     HAS_LINK_FIELD_NUMBER: builtins.int
@@ -1242,6 +1243,8 @@ class Work(google.protobuf.message.Message):
     """the same: the only number of nodes that can load the snapshot of an earlier job; 0: any"""
     rescue_from: builtins.str
     """the value of --rescue-from with which a later job continues; from the first node of a round"""
+    is_saving: builtins.bool
+    """a save of the workers of `worker_group` moves, and may need the workers of other nodes"""
     late_round: builtins.int
     """in which a fork could not apply a setting of the script, so workers are no forks; 0: none"""
     has_link: builtins.bool
@@ -1345,12 +1348,13 @@ class Work(google.protobuf.message.Message):
         service: global___ServiceState | None = ...,
         checkpoints: global___Checkpoints | None = ...,
         unsaved: global___Unsaved | None = ...,
+        is_saving: builtins.bool = ...,
         program: global___Program | None = ...,
         late_round: builtins.int = ...,
         has_link: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "is_saving", b"is_saving", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1409,15 +1413,25 @@ class Checkpoints(google.protobuf.message.Message):
     OPENED_ROUND_FIELD_NUMBER: builtins.int
     RESUME_ROUND_FIELD_NUMBER: builtins.int
     RESUME_PATH_FIELD_NUMBER: builtins.int
+    RESUME_IS_FILE_FIELD_NUMBER: builtins.int
+    RESUME_ORIGIN_FIELD_NUMBER: builtins.int
+    LOADED_FIELD_NUMBER: builtins.int
     opened_round: builtins.int
     """the last round whose workers have resumed from one of them"""
     resume_round: builtins.int
     """the last round for which the first node has searched --checkpoint-dir"""
     resume_path: builtins.str
-    """what it has found; empty: nothing"""
+    """what it has found, written as in Checkpoint; empty: nothing"""
+    resume_is_file: builtins.bool
+    resume_origin: builtins.str
+    """for people: the other job that has saved it; empty: none is known"""
     @property
     def saved(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Checkpoint]:
-        """the last eight paths, the newest first"""
+        """the last twenty, the newest first"""
+
+    @property
+    def loaded(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Checkpoint]:
+        """Of each series that ranks have loaded before they trained in the last round, the least and the greatest step."""
 
     def __init__(
         self,
@@ -1426,8 +1440,11 @@ class Checkpoints(google.protobuf.message.Message):
         opened_round: builtins.int = ...,
         resume_round: builtins.int = ...,
         resume_path: builtins.str = ...,
+        resume_is_file: builtins.bool = ...,
+        resume_origin: builtins.str = ...,
+        loaded: collections.abc.Iterable[global___Checkpoint] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["opened_round", b"opened_round", "resume_path", b"resume_path", "resume_round", b"resume_round", "saved", b"saved"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["loaded", b"loaded", "opened_round", b"opened_round", "resume_is_file", b"resume_is_file", "resume_origin", b"resume_origin", "resume_path", b"resume_path", "resume_round", b"resume_round", "saved", b"saved"]) -> None: ...
 
 global___Checkpoints = Checkpoints
 
@@ -1441,7 +1458,13 @@ class Checkpoint(google.protobuf.message.Message):
     STEP_FIELD_NUMBER: builtins.int
     UNIX_S_FIELD_NUMBER: builtins.int
     INTERVAL_S_FIELD_NUMBER: builtins.int
+    WORLD_SIZE_FIELD_NUMBER: builtins.int
+    IS_TORN_FIELD_NUMBER: builtins.int
+    LACKS_OPTIMIZER_FIELD_NUMBER: builtins.int
+    IS_SPARE_FIELD_NUMBER: builtins.int
+    IS_SHARD_FIELD_NUMBER: builtins.int
     path: builtins.str
+    """a byte that is not UTF-8 is written as NUL and two hexadecimal digits"""
     round: builtins.int
     mark: builtins.int
     """grows with the steps of that round"""
@@ -1451,6 +1474,15 @@ class Checkpoint(google.protobuf.message.Message):
     """when it was saved, by the clock of its node"""
     interval_s: builtins.int
     """since the checkpoint before it, or since the first step of its round"""
+    world_size: builtins.int
+    """of that round; 0: unknown, and so are the next fields"""
+    is_torn: builtins.bool
+    """a rank has not finished it"""
+    lacks_optimizer: builtins.bool
+    is_spare: builtins.bool
+    """it is saved beside the regular ones, such as the best one"""
+    is_shard: builtins.bool
+    """it needs the files of other ranks"""
     def __init__(
         self,
         *,
@@ -1460,9 +1492,14 @@ class Checkpoint(google.protobuf.message.Message):
         step: builtins.int | None = ...,
         unix_s: builtins.int = ...,
         interval_s: builtins.int = ...,
+        world_size: builtins.int = ...,
+        is_torn: builtins.bool = ...,
+        lacks_optimizer: builtins.bool = ...,
+        is_spare: builtins.bool = ...,
+        is_shard: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "interval_s", b"interval_s", "mark", b"mark", "path", b"path", "round", b"round", "step", b"step", "unix_s", b"unix_s"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "interval_s", b"interval_s", "is_shard", b"is_shard", "is_spare", b"is_spare", "is_torn", b"is_torn", "lacks_optimizer", b"lacks_optimizer", "mark", b"mark", "path", b"path", "round", b"round", "step", b"step", "unix_s", b"unix_s", "world_size", b"world_size"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Checkpoint = Checkpoint
@@ -2822,6 +2859,7 @@ class Failure(google.protobuf.message.Message):
     "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
+    "no-resume": it was not started, because the checkpoint for it cannot be chosen, so the job fails with 92.
     "in-doubt": it lives, and neither its rescue nor a start without it gives the right result, so the job ends with 92.
     "probed": it lives, and has made the one update of a probe; see Verdict.
     "mistake": the command line of a service is wrong, so the job ends with 2.
@@ -3186,6 +3224,7 @@ class JobWork(google.protobuf.message.Message):
     LACKS_NODES_FIELD_NUMBER: builtins.int
     AWAITED_SERVICES_FIELD_NUMBER: builtins.int
     CHECKPOINTS_FIELD_NUMBER: builtins.int
+    SAVE_MOVES_FIELD_NUMBER: builtins.int
     AWAITS_SAVE_FIELD_NUMBER: builtins.int
     COMPARES_SCRIPTS_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
@@ -3209,6 +3248,8 @@ class JobWork(google.protobuf.message.Message):
     """too few nodes stay for a round that could resume, so write the snapshots to storage"""
     awaited_services: builtins.str
     """For people: the services of the active round that are not ready. Start no worker that trains until it is empty."""
+    save_moves: builtins.bool
+    """a member of the last round has `Work.is_saving`, and none has failed: delay a stop"""
     awaits_save: builtins.str
     """for people: the change that waits for the script's next checkpoint; empty: none"""
     compares_scripts: builtins.bool
@@ -3278,6 +3319,7 @@ class JobWork(google.protobuf.message.Message):
         lacks_nodes: builtins.bool = ...,
         awaited_services: builtins.str = ...,
         checkpoints: global___Checkpoints | None = ...,
+        save_moves: builtins.bool = ...,
         awaits_save: builtins.str = ...,
         compares_scripts: builtins.bool = ...,
         late_round: builtins.int = ...,
@@ -3285,7 +3327,7 @@ class JobWork(google.protobuf.message.Message):
         store_kept_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "save_moves", b"save_moves", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

@@ -6,12 +6,13 @@ in `rendezvousd.rpc.convert`, because it must bound every field.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
-from rendezvousd.common.checkpoints import KEPT, PATH_CHARS, Checkpoint, Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import KEPT, PATH_CHARS, SERIES_KEPT, Checkpoint, Checkpoints, Unsaved
 from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
 from rendezvousd.common.model import (
     Grow,
@@ -198,7 +199,11 @@ def _read_stopped(message: pb.StoppedPause) -> StoppedPause:
 
 
 def checkpoints_pb(checkpoints: Checkpoints) -> pb.Checkpoints:
-    return pb.Checkpoints(**to_builtins(checkpoints))
+    saves = {
+        name: [asdict(it) | {"path": _escaped(it.path)} for it in getattr(checkpoints, name)]
+        for name in ("saved", "loaded")
+    }
+    return pb.Checkpoints(**asdict(checkpoints) | saves | {"resume_path": _escaped(checkpoints.resume_path)})
 
 
 def read_checkpoints(message: pb.Checkpoints) -> Checkpoints:
@@ -207,14 +212,29 @@ def read_checkpoints(message: pb.Checkpoints) -> Checkpoints:
         saved=tuple(map(read_checkpoint, message.saved[:KEPT])),
         opened_round=min(message.opened_round, COUNT_MAX),
         resume_round=min(message.resume_round, COUNT_MAX),
-        resume_path=message.resume_path[:PATH_CHARS],
+        resume_path=_unescaped(message.resume_path),
+        resume_is_file=message.resume_is_file,
+        resume_origin=message.resume_origin[:PATH_CHARS],
+        loaded=tuple(map(read_checkpoint, message.loaded[: 2 * SERIES_KEPT])),
     )
 
 
 def read_checkpoint(message: pb.Checkpoint) -> Checkpoint:
-    numbers = {name: min(getattr(message, name), COUNT_MAX) for name in ("round", "mark", "unix_s", "interval_s")}
+    counts = ("round", "mark", "unix_s", "interval_s", "world_size")
+    numbers = {name: min(getattr(message, name), COUNT_MAX) for name in counts}
+    flags = {name: getattr(message, name) for name in ("is_torn", "lacks_optimizer", "is_spare", "is_shard")}
     step = min(message.step, COUNT_MAX) if message.HasField("step") else None
-    return Checkpoint(path=message.path[:PATH_CHARS], step=step, **numbers)
+    return Checkpoint(path=_unescaped(message.path), step=step, **numbers, **flags)
+
+
+def _escaped(path: str) -> str:
+    """A text field needs UTF-8, and no path has a NUL."""
+    return re.sub("[\udc80-\udcff]", lambda found: f"\0{ord(found[0]) & 0xFF:x}", path)
+
+
+def _unescaped(text: str) -> str:
+    path = re.sub("\0([89a-f][0-9a-f])", lambda found: chr(0xDC00 + int(found[1], 16)), text[: 3 * PATH_CHARS])
+    return path[:PATH_CHARS]
 
 
 def unsaved_pb(unsaved: Unsaved | None) -> pb.Unsaved | None:

@@ -9,7 +9,7 @@ from heapq import nsmallest
 
 from msgspec.structs import replace
 
-from rendezvousd.common.model import MISTAKE, NO_RETRY
+from rendezvousd.common.model import MISTAKE, NO_RESUME, NO_RETRY
 from rendezvousd.common.text import NAMES_MAX, first_few
 from rendezvousd.core.job import Examined, Job
 from rendezvousd.core.membership.cause import Cause, CauseKind
@@ -60,7 +60,7 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
     if (
         not cause.kind.is_failure
         or job.failures.peer_check.round_uid == round_.uid
-        or (cause.failure and cause.failure.kind in (NO_RETRY, MISTAKE))
+        or (cause.failure and cause.failure.kind in (NO_RETRY, MISTAKE, NO_RESUME))
     ):
         return job, None
     # A worker that has failed by itself is not explained by the hardware of another node.

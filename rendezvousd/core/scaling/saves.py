@@ -24,6 +24,7 @@ from rendezvousd.core.work import Work
 # The limits of a wait for the first save. Most scripts that save at all have done so by the upper one.
 FIRST_WAIT_MIN_S = 120.0
 FIRST_WAIT_MAX_S = 900.0
+_FAULTS = (CauseKind.WORKER_FAILED, CauseKind.WORKER_HUNG, CauseKind.NODE_LOST, CauseKind.NETWORK)
 
 
 def note(job: Job, node: Node, work: Work, before: Work | None, now: float) -> Job:
@@ -32,7 +33,13 @@ def note(job: Job, node: Node, work: Work, before: Work | None, now: float) -> J
     if work.for_scaling.checkpoints != NO_CHECKPOINTS:
         known = job.scaling.checkpoints.merge(work.for_scaling.checkpoints)
         job = job if known == job.scaling.checkpoints else replace(job, scaling=replace(job.scaling, checkpoints=known))
-    answers, group = job.scaling.save_answers, node.worker_group
+    answers, group, savers = job.scaling.save_answers, node.worker_group, job.scaling.savers
+    if work.for_scaling.is_saving and group is not None:
+        others = savers if next(iter(savers.values()), None) == group.round_uid else Map[str, str]()
+        if job.round is not None and job.round.uid == group.round_uid and node.uid not in others:
+            job = replace(job, scaling=replace(job.scaling, savers=others.set(node.uid, group.round_uid)))
+    elif node.uid in savers:
+        job = replace(job, scaling=replace(job.scaling, savers=savers.delete(node.uid)))
     if (
         work.for_scaling.unsaved == (None if before is None else before.for_scaling.unsaved)
         or group is None
@@ -61,6 +68,20 @@ def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: f
         stop_s=max(answers.stop_s, answer.stop_s),
         notice_at=min(answers.notice_at, now + (answer.notice_s or math.inf)),
     )
+
+
+def save_moves(job: Job) -> bool:
+    """Return whether the members of the last round must keep their workers in a stop, for the save of one of them.
+
+    Rule "Finish the save on all nodes": A stop keeps the workers of each member while any member's save moves, unless
+    a member has failed or is lost. Each node bounds its wait by `--shutdown-timeout`.
+    Why: A sharded save, and one with a barrier, needs ranks that write nothing meanwhile.
+    Checked in tests/daemon/unit/core/scaling/test_saves.py.
+    """
+    round_, savers = job.round, job.scaling.savers
+    if round_ is None or not savers or any(cause.kind in _FAULTS for cause in round_.causes):
+        return False
+    return any(round_uid == round_.uid and uid in job.nodes for uid, round_uid in savers.items())
 
 
 def is_saved(job: Job) -> bool:

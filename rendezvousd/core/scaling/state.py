@@ -56,6 +56,7 @@ class JobScaling(Struct, frozen=True, kw_only=True):
     steered: Transient[str] = ""  # the last change of an operator, for people
     checkpoints: OnNodes[Checkpoints] = NO_CHECKPOINTS  # see saves.py
     save_answers: OnNodes[SaveAnswers] = SaveAnswers()
+    savers: OnNodes[Map[str, str]] = Map()  # the uid of each node whose save moves, with that of its round
     refused_counts: Transient[frozenset[int]] = frozenset()  # of nodes, at which workers have refused to train
     decisions: OnNodes[Decisions] = Decisions()  # see decisions.py
     has_learned_options: Transient[bool] = False  # a node has returned those of an operator

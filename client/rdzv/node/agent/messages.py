@@ -10,7 +10,7 @@ from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Wa
 from rdzv.node.agent.orders import Exit
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.explanations import About
-from rendezvousd.common.model import COLLECTIVE, IN_DOUBT, NOT_FINITE, PROBED, SPAWN, Outcome
+from rendezvousd.common.model import COLLECTIVE, IN_DOUBT, NO_RESUME, NOT_FINITE, PROBED, SPAWN, Outcome
 from rendezvousd.common.text import headline, listed
 from rendezvousd.common.verdicts import Resume, RoundVerdict
 
@@ -354,7 +354,7 @@ def failed_without_daemon(seat: Assignment, failure: Failure) -> str:
 
 def _how_it_ended(seat: Assignment, failure: Failure) -> str:
     who = seat.who(failure.local_rank) if seat.service else f"rank {failure.rank}"
-    if failure.kind in (COLLECTIVE, IN_DOUBT, NOT_FINITE, PROBED, SPAWN):  # no process has ended
+    if failure.kind in (COLLECTIVE, IN_DOUBT, NO_RESUME, NOT_FINITE, PROBED, SPAWN):  # no process has ended
         return f"{who} has failed"
     ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
     return f"{who} {ended}"

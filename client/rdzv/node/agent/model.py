@@ -198,6 +198,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     verdict: RoundVerdict = RoundVerdict()
     checkpoints: Checkpoints = NO_CHECKPOINTS
     awaits_save: str = ""  # to print
+    save_moves: bool = False  # of a member of the last round, so a stop keeps the workers
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
     store_kept_s: float = 0.0  # see rdzv.node.agent.membership.kept_store; it may be infinite
@@ -276,6 +277,7 @@ class AtStake(Struct, frozen=True, kw_only=True):
     busy: str = ""
     saves: bool = False  # an agreed stop would keep their work
     unsaved: Unsaved | None = None
+    is_saving: bool = False  # a save moves, and may need the workers of other nodes
     holds_state: bool = False
     reached: tuple[int, int] | None = None  # round and step
     went_back: tuple[int, int] | None = None  # from which step, and to which

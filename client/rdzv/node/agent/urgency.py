@@ -149,8 +149,8 @@ def _are_sums_urgent(agent: Agent, before: tuple[ReplicaSum, ...], after: tuple[
 def _are_checkpoints_urgent(agent: Agent, before: Checkpoints, after: Checkpoints) -> bool:
     """Return whether other nodes wait for this change of the known checkpoints: it names the one to resume from in a
     new round, or shows that a rank has opened one, which lets the others save again."""
-    lifts_guard = after.opened_round > before.opened_round and not agent.config.max_restarts
-    return after.resume_round > before.resume_round or lifts_guard
+    may_be_guarded = not agent.config.max_restarts or bool(after.resume_path)
+    return after.resume_round > before.resume_round or (may_be_guarded and after.opened_round > before.opened_round)
 
 
 def _rest_of_work(work: Work) -> Work:

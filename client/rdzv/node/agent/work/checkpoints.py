@@ -101,6 +101,21 @@ def save_s(agent: Agent, group: WorkerGroup, waited_s: float) -> float:
     return max(0.0, agent.config.stop_grace_s - waited_s)
 
 
+def needs_peers(agent: Agent, group: WorkerGroup) -> bool:
+    """Return whether the other members must know that a save of this node moves. A short one is reported only if the
+    node leaves, so that this goes with the report that stops them."""
+    is_known = agent.work.saves.is_long or agent.leaving is not None
+    return agent.is_saving and is_known and group.assignment.group_size > 1 and not group.failures
+
+
+def peer_saves(agent: Agent) -> bool:
+    """Return whether a stop keeps this node's workers for the save of a member."""
+    desired, group = agent.desired_state, agent.worker_group
+    if desired is None or group is None or agent.away is not None or group.failures:
+        return False
+    return desired.work.save_moves and desired.watermark.round_uid == group.round_uid
+
+
 def is_guarded(agent: Agent, seat: Assignment) -> bool:
     """Return whether the workers of `seat` must show that they have resumed before they may replace or delete a
     checkpoint of the job.

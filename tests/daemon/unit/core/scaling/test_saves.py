@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import os
+from functools import reduce
+
 import pytest
 
-from rendezvousd.common.checkpoints import KEPT, NO_CHECKPOINTS, Checkpoint, Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import (
+    KEPT,
+    NO_CHECKPOINTS,
+    Checkpoint,
+    Checkpoints,
+    Unsaved,
+    scattered,
+    unequal_loads,
+)
 from rendezvousd.common.model import Grow
 from rendezvousd.core.events import OptionsChanged
 from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.scaling.saves import save_moves
 from rendezvousd.core.work import Work
+from rendezvousd.v1.values import checkpoints_pb, read_checkpoints
 from tests.support.job_sim import JobSim
 from tests.support.work import work_with
 
@@ -161,3 +174,84 @@ def test_both_sides_agree_on_the_checkpoints_after_one_exchange():
         daemon = daemon.merge(node)
     assert {daemon.merge(node) for node in nodes} == {daemon}
     assert daemon.merge(saved(10, "rank3.pt", mark=8)).newest.path == "rank3.pt"
+
+
+def record(*saves, **fields):
+    known = NO_CHECKPOINTS
+    for checkpoint in saves:
+        known = known.merge(Checkpoints(saved=(checkpoint,)))
+    return known.merge(Checkpoints(**fields))
+
+
+def save(path, mark=10, **fields):
+    return Checkpoint(path=path, round=1, mark=mark, world_size=2, **fields)
+
+
+def test_the_record_has_one_entry_for_a_save_of_many_ranks_which_is_torn_if_any_part_is():
+    parts = [save(f"/out/step-10_rank{rank}.pt", is_torn=rank == 70) for rank in range(100)]
+    known = record(save("/out/step-5.pt", mark=5), *parts)
+    assert [it.is_torn for it in known.saved] == [True, False]
+    assert known.newest.path == "/out/step-5.pt"
+
+
+def test_weights_and_spare_states_never_displace_the_state():
+    weights = [save(f"/out/model_{mark}.pt", mark, lacks_optimizer=True) for mark in range(11, 99)]
+    known = record(save("/out/last.pt"), *weights, save("/out/best.pt", 100, is_spare=True))
+    assert (len(known.saved), known.newest.path) == (20, "/out/last.pt")
+    assert record(save("/out/init.pt", 0), weights[0]).newest == weights[0]
+
+
+def test_a_daemon_that_drops_the_flags_does_not_make_a_torn_save_whole():
+    torn = record(save("/out/last.pt", is_torn=True))
+    assert record(Checkpoint(path="/out/last.pt", round=1, mark=10)).merge(torn) == torn
+    assert torn.merge(record(save("/out/last.pt", unix_s=1))).newest is not None, "the script has tried again"
+
+
+@pytest.mark.parametrize(
+    ("paths", "is_shard", "is_fault"),
+    [
+        ("/out/2027-01-08/10-00-01/step-10 /out/2027-01-08/10-00-02/step-10", True, True),
+        ("/out/run_20270108_100001/s10_rank0.pt /out/run_20270108_100002/s10_rank1.pt", True, True),
+        ("/out/2027-01-08/10-00-01/last.pt /out/2027-01-08/10-00-02/last.pt", False, False),
+        ("/out/2027-01-08/iter_0000010/mp_rank_00 /out/2027-01-08/iter_0000010/mp_rank_01", True, False),
+        ("/out/10-00-01/stage0/step-10 /out/10-00-01/stage1/step-10", True, False),
+    ],
+)
+def test_one_folder_for_a_step(paths, is_shard, is_fault):
+    known = record(*(save(path, is_shard=is_shard) for path in paths.split()))
+    assert bool(scattered(known.saved)) == (known.newest is None) == is_fault
+
+
+@pytest.mark.parametrize(
+    ("loads", "steps"),
+    [
+        ({"/disk0/step-30.pt": 30, "/disk1/step-20.pt": 20, "/disk2/step-25.pt": 25}, (20, 30)),
+        ({"/disk0/step-30.pt": 30, "/disk1/step-30.pt": 30}, None),
+        ({"/actor/step-30.pt": 30, "/critic/step-20.pt": 20}, None),
+    ],
+)
+def test_the_loads_of_all_nodes_are_compared(loads, steps):
+    nodes = [Checkpoints(loaded=(save(path, step=step),)) for path, step in loads.items()]
+    known = reduce(Checkpoints.merge, nodes, NO_CHECKPOINTS)
+    assert {known.merge(node) for node in nodes} == {known}
+    pair = unequal_loads(known)
+    assert (pair and tuple(load.step for load in pair)) == steps
+
+
+def test_a_path_with_any_bytes_passes_the_protocol():
+    path = os.fsdecode(b"/mod\xe8les/\\xe8 \xc3\xa8/last.pt")
+    known = record(save(path), resume_round=1, resume_path=path)
+    assert read_checkpoints(checkpoints_pb(known)) == known
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_finish_the_save_on_all_nodes(has_failed):
+    sim, a, b = training()
+    a.work = work_with(is_saving=True)
+    sim.report(a)
+    assert save_moves(sim.job)
+    sim.lose(b) if has_failed else sim.restart()
+    assert save_moves(sim.job) != has_failed
+    a.work = Work()
+    sim.report(a)
+    assert not save_moves(sim.job)
