@@ -54,7 +54,9 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     from rdzv.node.cli.devices import BrokenHost
     from rdzv.node.cli.job_size import check_size
     from rdzv.node.cli.options import UsageError, interpret
+    from rdzv.node.output import marks
     from rdzv.node.processes import debugger
+    from rdzv.node.schedulers.scheduler import count
 
     variables.remove(os.environ)  # a launcher below a worker is not wrapped
     outer = nesting.leave_outer_job(os.environ)
@@ -63,16 +65,18 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         if not line.flag("wrap"):  # there, the command decides which Python runs
             _choose_python()
         if line.given.keys() & {"hosts", "hostfile", "env"}:
+            from rdzv.node.output.writer import stdout_is_data
             from rdzv.node.ssh.plan import make_plan
             from rendezvousd.common import aio
 
-            aio.run(_run_hosts(make_plan(line, os.environ)))
+            aio.run(_run_hosts(make_plan(line, os.environ, is_data=stdout_is_data())))
         if line.flag("wrap"):
             from rdzv.node.wrap.wrapper import wrap
 
             return in_style(wrap(line, os.environ, _warn, _end_launches), line.fields().get("exit_codes", "rdzvrun"))
         is_debugged = debugger.take_over()
         options = replace(interpret(line, os.environ), replaces=replaces, ended_launches=ended_launches)
+        options = replace(options, hosts=count(os.environ, marks.VARIABLE))
         options = _for_debugger(options) if is_debugged else options
         nesting.check_own_job(options, outer, os.environ)
         if not outer:  # a worker's own job has the variables of the outer one's scheduler

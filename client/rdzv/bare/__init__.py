@@ -6,6 +6,8 @@ as the package `_rdzv_bare`, which lets all modules use relative imports. It als
 
 keeper.py              ends everything below it if the launcher or the spawner dies
 spawner.py             starts, stops and reaps processes
+background.py          what goes on after a success
+copier.py              passes on its output
 starting.py            starts a process by fork and exec
 zygote.py              has imported torch, and forks workers
 warm/                  all else that makes a restart quick

@@ -38,7 +38,7 @@ from . import pid_namespace, prctl, spawner
 from .kill_tree import clear, send
 from .proc_title import name_process
 from .signal_state import Given, ignore_signals
-from .wire import INSTANT, LEASE_ENDED, Channel
+from .wire import INSTANT, LEASE_ENDED, RELEASED, Channel
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -91,9 +91,20 @@ def _keep(sock: socket.socket, spawner_pid: int, alive_fd: int, lease_fd: int) -
         send(os.kill, spawner_pid, signal.SIGKILL)  # first, because it could start more processes
         clear(last=spawner_pid)
         os._exit(LEASE_ENDED)
+    if _has_released(spawner_pid, alive_fd):
+        os.waitpid(spawner_pid, 0)
+        os._exit(RELEASED)
     status = clear(last=spawner_pid)
     code = 0 if status is None else os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else 128 - code)
+
+
+def _has_released(spawner_pid: int, alive_fd: int) -> bool:
+    """Return whether the spawner has exited so that the processes in the background go on."""
+    if not select.select([alive_fd], [], [], 0)[0]:
+        return False
+    end = os.waitid(os.P_PID, spawner_pid, os.WEXITED | os.WNOWAIT)
+    return end is not None and (end.si_code, end.si_status) == (os.CLD_EXITED, RELEASED)
 
 
 def _lease_ended(poll: select.poll, lease_fd: int) -> bool:

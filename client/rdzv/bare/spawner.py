@@ -24,10 +24,11 @@ Messages from the launcher have a field `do`:
     fall_back {is_on}          do without learned imports, or use them again
     reopen {directory}         enter the working directory again, and start a new zygote
     start {id, kind: worker|helper, fork, argv, env, cpus, hooks} + descriptors, which become 0, 1, 2, ... of
-                               the new process. For `hooks` see hooks.py
+                               the new process. For `hooks` see hooks.py, and for `outlived_by` WorkerCommand
     withdraw {}                cancel workers that still wait for the zygote
-    stop {signal, grace_s, next_round, keep}   stop workers and everything else except helpers. `keep` has the ids of
-                               workers that go on, with everything that they have started
+    stop {signal, grace_s, next_round, keep, spares}   stop workers and everything else except helpers. `keep` has the ids of
+                               workers that go on, with everything that they have started. `spares`: so does the background
+    release {}                 exit, and leave the background; see background.py
     skip_grace {}              end the grace of the current stop
     signal {id, signal}        signal one worker that runs its program, and none of its children
     pause {is_on}              halt the workers and everything that they have started, or let them go on
@@ -37,7 +38,8 @@ Messages to the launcher have a field `is`: ready; started {id, pid}; failed {id
 {id, exit_code, signal, at}, `at` by CLOCK_MONOTONIC; leftovers {names, kill_s}; stopped {left}; zygote_ended {text,
 missing, exit_code, signal}; slow {name, after_s, left_s}: workers wait for the import of a module; refused {name, text,
 exit_code, signal}: the zygote skips this module. imports {id, at, seconds} and learning {state, not_preloaded}: see
-WorkerImports and Learning in facts.py. forbidden {text} replaces ready, and is the last message.
+WorkerImports and Learning in facts.py. forbidden {text} replaces ready, and is the last message. So is
+released {names}.
 """
 
 from __future__ import annotations
@@ -48,12 +50,12 @@ import select
 import signal
 import time
 
-from . import prctl, proc_tree
+from . import background, prctl, proc_tree
 from .kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
 from .signal_state import IGNORING, Given
 from .starting import StartRequest, start
 from .warm.zygotes import Zygotes
-from .wire import Channel, Gone, to_bytes
+from .wire import RELEASED, Channel, Gone, to_bytes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -79,11 +81,12 @@ ECHO_S = 5.0
 class Process:
     """A process that was started here and is not reaped yet."""
 
-    __slots__ = ("exec_fd", "ident", "is_worker", "pid", "received")
+    __slots__ = ("exec_fd", "ident", "is_worker", "order", "pid", "received")
 
     def __init__(self, order: StartRequest, pid: int, exec_fd: int = -1) -> None:
         self.ident = order.ident
         self.pid = pid
+        self.order = order.body
         self.is_worker = order.is_worker
         self.exec_fd = exec_fd  # reports the result of the exec; -1 after that, or without an exec
         self.received: list[tuple[int, float]] = []  # signals to all processes, and when
@@ -102,10 +105,9 @@ class Process:
 class RunningStop:
     """A stop in progress: TERM to the workers, then to their leftovers, and KILL to all at one deadline."""
 
-    __slots__ = ("give_up_at", "had_workers", "keep", "kill_at", "killed", "leftovers_at", "name_at", "signalled")
-
     def __init__(self, kill_at: float, leftovers_at: float, keep: set[int]) -> None:
         self.keep = keep
+        self.spares = True  # the background
         self.kill_at = kill_at
         self.leftovers_at = leftovers_at  # when to kill leftovers of workers that ended by themselves
         self.had_workers = False  # a worker received the signal of this stop
@@ -122,6 +124,8 @@ class Spawner:
         self._given = given
         self._processes: dict[int, Process] = {}  # by pid
         self._groups: dict[int, bool] = {}  # of ended workers → whether they ended by themselves
+        self._unsignalled: set[int] = set()  # those of them that got no signal, because their worker has succeeded
+        self._commands: set[bytes] = set()  # see background.lives_on
         self._stop: RunningStop | None = None
         self._zygotes = Zygotes(self, given)
 
@@ -182,7 +186,9 @@ class Spawner:
             case "withdraw":
                 self._zygotes.withdraw(lambda order: order.is_worker)
             case "stop":
-                self._begin_stop(body["signal"], body["grace_s"], body["next_round"], set(body["keep"]))
+                self._begin_stop(body["signal"], body["grace_s"], body["next_round"], set(body["keep"]), body["spares"])
+            case "release":
+                self._release()
             case "read_source":
                 self._zygotes.read_source(body["hooks"])
             case "fall_back":
@@ -242,7 +248,7 @@ class Spawner:
         else:
             self._channel.post({"is": "started", "id": process.ident, "pid": process.pid})
 
-    def _begin_stop(self, number: int, grace_s: float, next_round: bool, keep: set[int]) -> None:
+    def _begin_stop(self, number: int, grace_s: float, next_round: bool, keep: set[int], spares: bool) -> None:
         """Signal each worker, but not the processes that it started: it may need them to save its state."""
         now = time.monotonic()
         if self._stop is None:
@@ -250,6 +256,7 @@ class Spawner:
         else:
             self._stop.kill_at = min(self._stop.kill_at, now + grace_s)
             self._stop.keep &= keep
+        self._stop.spares &= spares
         self._zygotes.withdraw(lambda order: order.is_worker)
         self._zygotes.begin_stop(self._stop.keep, next_round=next_round)
         for process in self._stopped_workers():
@@ -258,6 +265,28 @@ class Spawner:
             process.signal_once(number if process.exec_fd < 0 else signal.SIGKILL)
             # A stopped process cannot handle the signal.
             signal_group(process, signal.SIGKILL if number == signal.SIGKILL else signal.SIGCONT)
+
+    def _release(self) -> NoReturn:
+        """Exit, and leave the background. Helpers of libraries, which end a moment after their worker, get that time.
+        Raises Gone if nothing is left."""
+        name_at = time.monotonic() + NAME_AFTER_S
+        while (left := self._background()) and time.monotonic() < name_at:
+            time.sleep(TICK_S)
+            self._reap()
+        if not left:
+            raise Gone
+        for pid in set(proc_tree.children(os.getpid())) - set(left):
+            if pid not in self._background() and send(os.kill, pid, signal.SIGKILL):
+                os.waitpid(pid, 0)
+        self._channel.post({"is": "released", "names": _names(left)})
+        self._channel.flush()
+        os._exit(RELEASED)
+
+    def _background(self) -> list[int]:
+        """Return the adopted processes that go on after a success."""
+        own = {*self._processes, *self._zygotes.pids()}
+        adopted = (pid for pid in proc_tree.children(os.getpid()) if pid not in own and _session(pid) not in own)
+        return [pid for pid in adopted if background.lives_on(pid, self._commands)]
 
     def _signal_all(self, number: int) -> None:
         """Signal all that a stop would end, and then those that were forked meanwhile."""
@@ -314,8 +343,14 @@ class Spawner:
             if process.pid not in self._processes:
                 return
         # The process group's number cannot be reused before its leader is reaped.
-        signal_group(process, signal.SIGTERM)
-        signal_group(process, signal.SIGCONT)
+        outlived_by = process.order.get("outlived_by")
+        if outlived_by and self._stop is None and not any(_how(dead).values()):
+            self._unsignalled.add(process.pid)
+            if outlived_by == "programs":
+                self._commands.add(b"\0".join(map(to_bytes, process.order["argv"][1:])).rstrip(b"\0"))
+        else:
+            signal_group(process, signal.SIGTERM)
+            signal_group(process, signal.SIGCONT)
         os.waitpid(process.pid, 0)
         del self._processes[process.pid]
         self._groups[process.pid] = self._stop is None
@@ -353,6 +388,7 @@ class Spawner:
             return
         self._stop = None
         self._groups.clear()
+        self._unsignalled.clear()
         self._channel.post({"is": "stopped", "left": len(left)})
 
     def _leftovers(self, stop: RunningStop, now: float) -> bool:
@@ -361,10 +397,11 @@ class Spawner:
         left = self._strays()
         if not left:
             return dead_child() is not None
-        for pid in (*left, *proc_tree.descendants(os.getpid(), without=self._not_stopped())):
+        families = proc_tree.families()
+        for pid in (*left, *(it for stray in left for it in proc_tree.descendants(stray, among=families))):
             if pid not in stop.signalled:
                 stop.signalled.add(pid)
-                if _group(pid) not in self._groups:  # the others received it when their worker ended
+                if _group(pid) not in self._groups.keys() - self._unsignalled:  # the others received it when their worker ended
                     send(os.kill, pid, signal.SIGTERM)
                     send(os.kill, pid, signal.SIGCONT)
         if now >= stop.leftovers_at:
@@ -376,9 +413,7 @@ class Spawner:
             stop.name_at = now + NAME_AFTER_S
         elif now >= stop.name_at:
             stop.name_at = stop.kill_at
-            names = [f"{proc_tree.name(pid)} (pid {pid})" for pid in left[:NAMES_MAX]]
-            more = [f"{len(left) - NAMES_MAX} more"] if len(left) > NAMES_MAX else []
-            self._channel.post({"is": "leftovers", "names": names + more, "kill_s": stop.kill_at - now})
+            self._channel.post({"is": "leftovers", "names": _names(left), "kill_s": stop.kill_at - now})
         return True
 
     def _strays(self) -> list[int]:
@@ -397,6 +432,8 @@ class Spawner:
         keep = self._stop.keep if self._stop is not None else ()
         others = {pid for pid, it in self._processes.items() if not it.is_worker or it.ident in keep}
         others.update(self._zygotes.pids())
+        if self._stop is not None and self._stop.spares:
+            others.update(self._background())
         if keep:
             adopted = set(proc_tree.children(os.getpid())) - self._processes.keys()
             others.update(pid for pid in adopted if _session(pid) not in self._groups)
@@ -409,6 +446,11 @@ class Spawner:
 
     def _workers(self) -> list[Process]:
         return [process for process in self._processes.values() if process.is_worker]
+
+
+def _names(pids: list[int]) -> list[str]:
+    names = [f"{proc_tree.name(pid)} (pid {pid})" for pid in pids[:NAMES_MAX]]
+    return [*names, f"{len(pids) - NAMES_MAX} more"] if len(pids) > NAMES_MAX else names
 
 
 def _how(dead: os.waitid_result) -> Body:

@@ -29,6 +29,8 @@ HEADER = struct.Struct("!IHxx")
 INSTANT = struct.Struct("=d")
 # The keeper's exit code after it has killed everything at that instant. The spawner does not use it.
 LEASE_ENDED = 124
+# The exit code of a spawner that leaves processes behind on purpose, and of its keeper.
+RELEASED = 123
 # execve accepts at most 6 MiB of arguments and environment, and JSON needs at most 6 characters per byte.
 BODY_MAX = 40 << 20
 # stdin, stdout, stderr and a helper's descriptors. The kernel's limit is 253.

@@ -80,8 +80,12 @@ def lease_ended() -> str:
     return "the lease has ended: all processes of this node were killed (--on-daemon-loss=stop)"
 
 
-def lacks_output(why: str) -> str:
-    return f"stdout lacks output of the workers: {why}"
+def lives_on(names: tuple[str, ...]) -> str:
+    return f"processes that the workers have started go on in the background: {', '.join(names)}"
+
+
+def lacks_output(why: str, stream: str = "stdout") -> str:
+    return f"{stream} lacks output of the workers: {why}"
 
 
 def succeeded_without_output(why: str) -> str:

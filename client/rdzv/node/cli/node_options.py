@@ -68,6 +68,7 @@ class NodeOptions:
     service: str = ""  # that this node runs; empty: it trains
     ready_command: str = ""  # the check of that service
     needs: tuple[Need, ...] = ()
+    hosts: int = 0  # on which `rdzvrun --hosts` starts a launcher; 0: it has not started this one
 
     # `complete` sets these.
     run_id_given: bool = False  # otherwise the scheduler's job id, or a random id if standalone

@@ -60,6 +60,10 @@ def uses_only_stdlib(options: Options) -> bool:
     return bool(text) and is_standard and not _LOADS_CODE.search(text)
 
 
+def is_python_name(program: str) -> bool:
+    return os.path.basename(program).startswith("python")
+
+
 def as_script(options: Options) -> Options:
     """Return the options with the script that `--no-python` hands to a shell or to Python, if it does so."""
     words = (word for word in options.training_script_args if not word.startswith("-"))

@@ -37,6 +37,7 @@ from rdzv.node.launcher.script_watch import OFFER_S
 from rdzv.node.launcher.signals import LauncherSignals
 from rdzv.node.launcher.watch.set_up import watch_set_up
 from rdzv.node.launcher.worker_ends import WorkerEnds
+from rdzv.node.launcher.worker_env import outlived_by
 from rdzv.node.output.console import Console
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes import interpreter
@@ -46,7 +47,7 @@ from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import CHECKPOINT, Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
-from rendezvousd.common.model import MISTAKE
+from rendezvousd.common.model import MISTAKE, WorkerGroupPhase
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
@@ -107,6 +108,7 @@ class Launcher(NodeDriver):
         self._reporter = ReportWriter(options, self._environ, argv, began_at)
         self._processing = asyncio.Lock()
         self._is_urgent = False  # the grace of the present stop is over
+        self._spared_round = 0  # whose workers have succeeded, so that their background may still run; 0: none
 
     async def run(self) -> orders.Exit:
         """Return the end of this node."""
@@ -127,7 +129,10 @@ class Launcher(NodeDriver):
             end = self._last_line()
         finally:
             self._stop_timer()
-            await self._parts.close(has_outcome=self._end is not None and self._end.is_outcome)
+            releases = bool(self._spared_round) and self._end is not None and not self._end.code
+            await self._parts.close(has_outcome=self._end is not None and self._end.is_outcome, releases=releases)
+        if self._parts.supervisor.background:
+            notes.append(messages.lives_on(self._parts.supervisor.background))
         if self._parts.workers is not None and (loss := self._parts.workers.stdio.loss) and not end.code:
             end = replace(end, text=messages.succeeded_without_output(loss), lacks_output=True)
         self._print_end(end, notes)
@@ -217,6 +222,18 @@ class Launcher(NodeDriver):
 
     def _after_step(self) -> None:
         self._parts.follow()
+        if 0 < self._spared_round < self._agent.watermark.round:
+            self._tasks.create_task(self._end_background())
+
+    async def _end_background(self) -> None:
+        async with self._processing:
+            await self._clear_background()
+
+    async def _clear_background(self) -> None:
+        """End what the workers have left in a round that has succeeded only on this node."""
+        if 0 < self._spared_round < self._agent.watermark.round:
+            self._spared_round = 0
+            await self._parts.supervisor.stop(grace_s=self._options.shutdown_timeout_s, next_round=True)
 
     def _wakes_at(self) -> float | None:
         return self._console.wakes_at()
@@ -326,6 +343,7 @@ class Launcher(NodeDriver):
         seat = order.assignment
         assert self._parts.workers is not None
         async with self._processing:
+            await self._clear_background()
             try:
                 if seat.round > 1:
                     await self._parts.surroundings.reopen(
@@ -389,18 +407,27 @@ class Launcher(NodeDriver):
             spared = order.survivors | order.given_up
             waited_s = await self._parts.saves.finish(order.save_s, spared, lambda: self._is_urgent)
             grace_s = max(0.0, min(order.grace_s, order.save_s - waited_s)) if waited_s else order.grace_s
-            if left := await self._stop_processes(order, 0.0 if self._is_urgent else grace_s):
+            spares = self._spares_background(order)
+            if left := await self._stop_processes(order, 0.0 if self._is_urgent else grace_s, spares=spares):
                 self._parts.health.await_reaping(left, order.survivors)
             await self._ends.wait()  # how workers ended must be reported before WorkersGone
             await self._parts.saves.end_round()
             gone, worker_group = self._parts.watcher.end_round(order.round_uid), self._agent.worker_group
-            for local_rank, stream in (await self._parts.workers.gone(order.survivors)).items():
+            for local_rank, stream in (await self._parts.workers.gone(order.survivors, spares=spares)).items():
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
             self._apply(self._parts.workers.rescues.with_snapshots(gone))
 
-    async def _stop_processes(self, order: orders.Stop, grace_s: float) -> int:
+    def _spares_background(self, order: orders.Stop) -> bool:
+        """Return whether this stop leaves the background alone, and note that."""
+        group = self._agent.worker_group
+        if group is None or group.phase is not WorkerGroupPhase.SUCCEEDED or order.round_uid != group.round_uid:
+            return False
+        self._spared_round = group.assignment.round if outlived_by(self._options) else 0
+        return bool(self._spared_round)
+
+    async def _stop_processes(self, order: orders.Stop, grace_s: float, *, spares: bool = False) -> int:
         """Return how many processes have not ended although they were killed."""
         assert self._parts.workers is not None
         # Workers inherit signals that were ignored when this process started, like SIGINT in background jobs of a
@@ -409,5 +436,5 @@ class Launcher(NodeDriver):
         if number == signal.SIGTERM:
             self._parts.workers.pages.answer_sigterm(Sigterm.END, order.survivors)
         return await self._parts.supervisor.stop(
-            signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors
+            signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors, spares=spares
         )

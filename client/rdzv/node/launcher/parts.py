@@ -272,14 +272,15 @@ class LauncherParts:
             self._write_note(desired_state.run_id or self._node.options.run_id)
             self.hosted.served_by(desired_state.hosted_by)
 
-    async def close(self, *, has_outcome: bool) -> None:
-        """End all processes, and close all files. `has_outcome`: the job has ended, and not only this node."""
+    async def close(self, *, has_outcome: bool, releases: bool) -> None:
+        """End all processes, and close all files. `has_outcome`: the job has ended, and not only this node.
+        `releases`: what the script has left in the background goes on."""
         await self.survey.close()
         await self.stores.close()
-        await self.supervisor.close()
+        await self.supervisor.close(releases=releases)
         if self.workers is not None:
             self.workers.torch_events.has_outcome = has_outcome
-            await self.workers.stdio.close()
+            await self.workers.stdio.close(has_background=bool(self.supervisor.background))
             await self.workers.close()
         if self.cache is not None:
             await self.cache.close()

@@ -18,7 +18,7 @@ from rdzv.node.cli import services
 from rdzv.node.cli.confines import cpu_count
 from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
-from rdzv.node.cli.script_source import uses_only_stdlib
+from rdzv.node.cli.script_source import is_python_name, uses_only_stdlib
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
 from rdzv.page.layout import PATH
@@ -116,6 +116,13 @@ def worker_argv(
     python = workers_python(environ)
     module = ("-m",) if options.module else ()
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
+
+
+def outlived_by(options: Options) -> str:
+    """Return that field of a WorkerCommand. A shell forks for each job in the background, so its forks are programs."""
+    if options.service or options.isolate:
+        return ""
+    return "all" if options.no_python and not is_python_name(options.training_script) else "programs"
 
 
 # See rdzv.bare.hooks.

@@ -33,6 +33,7 @@ from rdzv.node.launcher.worker_env import (
     SAVE_HOOKS,
     can_rescue,
     crash_hooks,
+    outlived_by,
     script_missing,
     torchruns_variables,
     worker_argv,
@@ -187,6 +188,7 @@ class Workers:
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
                     hooks=hooks or crash_hooks(options, self._environ),
+                    outlived_by=outlived_by(options),
                     stdout=stdout,
                     stderr=stderr,
                     pass_fds=pass_fds,
@@ -373,12 +375,12 @@ class Workers:
             self._master = None
             self._warn(messages.wrong_master_port(seat, local_rank, found[1], found[2]))
 
-    async def gone(self, survivors: frozenset[int]) -> dict[int, Stream]:
+    async def gone(self, survivors: frozenset[int], *, spares: bool = False) -> dict[int, Stream]:
         """Show the last output of the workers, after all processes of the round have ended or wait for the next one.
-        Return the held-back output of failed workers by local rank."""
+        Return the held-back output of failed workers by local rank. `spares`: the background goes on."""
         self.pages.drop(survivors)
         await self.rescues.repair()
-        folded, succeeded = await self.stdio.finish(keep=survivors), self._succeeded
+        folded, succeeded = await self.stdio.finish(keep=survivors, may_go_on=spares), self._succeeded
         self._succeeded = set()
         for local_rank in succeeded & folded.keys():
             folded.pop(local_rank).unfold()

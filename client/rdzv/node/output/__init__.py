@@ -6,6 +6,8 @@ marks.py           the form of those lines for `rdzvrun --hosts`
 wait.py            why the node waits, with a clock
 terminal.py        colours and width of a terminal
 writer.py          writes to stdout or stderr in a thread
+losses.py          what follows if output is lost
+orphans.py         the output of processes that outlive the launcher
 stdio.py           decides where each worker's output goes
 relay.py           one thread that reads the output of all workers
 line_prefixer.py   merges the output of several workers into lines

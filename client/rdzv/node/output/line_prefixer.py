@@ -14,8 +14,10 @@ LINE_MAX = 4 << 20
 class LinePrefixer:
     """One stream, cut into lines. The returned pieces are to be shown unchanged, in order."""
 
-    def __init__(self, prefix: bytes, *, on_terminal: bool = False) -> None:
-        """`on_terminal`: the worker writes to a terminal, so it does not end its writes within a line by chance."""
+    def __init__(self, prefix: bytes, *, on_terminal: bool = False, is_exact: bool = False) -> None:
+        """`on_terminal`: the worker writes to a terminal, so it does not end its writes within a line by chance.
+        `is_exact`: no newline is added to a last line."""
+        self._last_end = b"" if is_exact else b"\n"
         self.prefix = prefix
         self._on_terminal = on_terminal
         self._rest: list[bytes] = []  # the pieces of an incomplete line, without a newline
@@ -61,7 +63,7 @@ class LinePrefixer:
         rest = b"".join(self._rest)
         line = self._rewritten(rest) if self._begun else self.prefix + rest
         self._rest, self._size, self._begun = [], 0, False
-        return line + b"\n"
+        return line + self._last_end
 
     def _rewritten(self, line: bytes) -> bytes:
         # The cursor returns to the first column, where the prefix is.

@@ -33,6 +33,7 @@ class LogFile:
     is_closed: bool = False
     pending: bytearray = field(default_factory=bytearray)  # its first bytes may be on their way to the disk
     has_cut_line: bool = False  # its last dropped bytes did not end a line
+    on_loss: Callable[[str], None] | None = None  # gets the reason whenever bytes are dropped
 
     def write(self, data: bytes, *, may_wait: bool = False) -> None:
         """Append to the file, and create it if need be. `may_wait`: for room in the queue; not in the event loop."""
@@ -127,6 +128,8 @@ class LogWriter:
             # A line that is dropped in pieces counts once.
             self.dropped += data.count(b"\n") + int(is_cut) - int(file.has_cut_line)
             file.has_cut_line = is_cut
+            if file.on_loss is not None:
+                file.on_loss(reason)
         self._report(file, reason)
 
     def _report(self, file: LogFile, reason: str) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from rdzv.node.agent.line_kinds import LineKind
 
-VARIABLE = "RENDEZVOUSD_MARK_LINES"  # a launcher that has it writes its lines in this form
+VARIABLE = "RENDEZVOUSD_MARK_LINES"  # the number of hosts. A launcher that has it writes its lines in this form
 _MARK = b"\x1erdzv-line "
 _HELD_MAX = 256 << 10
 

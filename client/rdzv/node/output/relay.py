@@ -28,6 +28,7 @@ from rdzv.node.output.canvas import ends_in_sequence, redraws
 from rdzv.node.output.folding import Folding
 from rdzv.node.output.line_prefixer import LinePrefixer
 from rdzv.node.output.log_writer import LogFile
+from rdzv.node.output.losses import OnLoss
 from rdzv.node.output.tail import StreamTail
 from rdzv.node.output.writer import StreamWriter
 
@@ -60,11 +61,11 @@ class Passthrough:
     def __init__(self) -> None:
         self._skipping = False  # dropping the rest of a line whose beginning was dropped
 
-    def show(self, chunk: bytes, writer: StreamWriter) -> None:
+    def show(self, chunk: bytes, writer: StreamWriter, on_loss: OnLoss | None) -> None:
         if self._skipping:
             chunk = chunk[chunk.find(b"\n") + 1 :] if b"\n" in chunk else b""
         if chunk:
-            self._skipping = not writer.put(chunk, self) and not chunk.endswith(b"\n")
+            self._skipping = not writer.put(chunk, self, on_loss=on_loss) and not chunk.endswith(b"\n")
 
 
 class FilteredCopy:
@@ -87,6 +88,7 @@ class Stream:
     """One stream of one worker. The relay owns the descriptor.
 
     `log`: is closed with the stream. `prefix`: None passes all output on unchanged. `writer`: None shows nothing.
+    `is_exact`: whole lines are passed on, and no byte is added. `on_loss`: for the writer.
     """
 
     def __init__(
@@ -100,7 +102,12 @@ class Stream:
         terminal: int | None = None,
         folding: Folding | None = None,
         keeps_tail: bool = True,
+        is_exact: bool = False,
+        on_loss: OnLoss | None = None,
     ) -> None:
+        self._on_loss = on_loss
+        self._source = None if is_exact else self
+        self.orphan_fd = -1  # see Relay.hand_over
         self.fd = fd
         self.on_output: Callable[[bytes], None] | None = None  # set it before the relay has the stream
         self.log = log
@@ -111,9 +118,8 @@ class Stream:
         self._prefix = prefix or b""
         self.is_drawn = prefix is not None and writer is not None and writer.is_terminal  # its writer adds the prefix
         of_lines = b"" if self.is_drawn else prefix
-        self._lines = (
-            None if of_lines is None else LinePrefixer(of_lines, on_terminal=self.is_drawn or terminal is not None)
-        )
+        on_terminal = self.is_drawn or terminal is not None
+        self._lines = None if of_lines is None else LinePrefixer(of_lines, on_terminal=on_terminal, is_exact=is_exact)
         self._through = Passthrough()
         self._copy, self._copied = copy, LinePrefixer(prefix or b"")
         self._terminal = terminal  # this pseudo-terminal gets its size
@@ -257,15 +263,15 @@ class Stream:
             is_bar = self.is_drawn and redraws(chunk) and not ends_in_sequence(chunk)
             self._show(lines + self._lines.live() if is_bar else lines)
         elif self._writer is not None:
-            self._through.show(chunk, self._writer)
+            self._through.show(chunk, self._writer, self._on_loss)
 
     def _show(self, data: bytes) -> None:
         if not data or self._writer is None:
             return
         if self.is_drawn:
-            self._writer.draw(data, self, self._prefix)
+            self._writer.draw(data, self, self._prefix, self._on_loss)
         else:
-            self._writer.put(data, self, prefix=self._prefix)
+            self._writer.put(data, self._source, prefix=self._prefix, on_loss=self._on_loss)
 
 
 class Relay:
@@ -295,6 +301,10 @@ class Relay:
     async def finish(self, streams: Iterable[Stream]) -> None:
         """Read the streams like `drain`, then close them, even if a process still has them open."""
         await self._run_in_thread(self._finish, tuple(streams))
+
+    async def hand_over(self, streams: Iterable[Stream]) -> None:
+        """Like `finish`, but a stream that a process still has open goes on as `orphan_fd`, which the caller closes."""
+        await self._run_in_thread(self._hand_over, tuple(streams))
 
     async def close(self) -> None:
         """End the thread. Call `finish` for all streams first, because unread output is lost. Call this once."""
@@ -374,6 +384,14 @@ class Relay:
 
     def _finish(self, stream: Stream) -> None:
         stream.drain()
+        stream.end()
+        self._forget(stream)
+
+    def _hand_over(self, stream: Stream) -> None:
+        stream.drain()
+        if not stream.ended:
+            self._epoll.unregister(stream.fd)  # with a copy, its close would not do so
+            stream.orphan_fd = os.dup(stream.fd)
         stream.end()
         self._forget(stream)
 

@@ -11,6 +11,8 @@ The end of stderr is always kept. For a worker without an error file it is the o
 the same file as stdout and stderr (a terminal, or 2>&1), it writes both through one pipe, so that their order is kept.
 On a terminal, so does each of several workers, unless it has log files.
 
+A stdout that is no terminal, and not the file of stderr, gets a prefix only if an option asks for one.
+
 A worker's error file is in its log directory, because scripts find that directory by this path. If the directory is
 full or hangs, the next workers get error files in the launcher's temporary directory, which are copied after the round.
 """
@@ -34,9 +36,11 @@ from rdzv.node.output.kept_lines import OutputMemory
 from rdzv.node.output.log_files import ERR, NAMES, OUT, LogDir, streams_of
 from rdzv.node.output.log_writer import LogFile
 from rdzv.node.output.logs_specs import LogsPlugin
+from rdzv.node.output.losses import Losses
+from rdzv.node.output.orphans import pass_on
 from rdzv.node.output.relay import FilteredCopy, Relay, Stream, channel, copy_size, pipe
 from rdzv.node.output.tail import StreamTail
-from rdzv.node.output.writer import StreamWriter, same_file
+from rdzv.node.output.writer import StreamWriter, same_file, stdout_is_data
 from rdzv.node.processes.scratch import location
 
 PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
@@ -99,7 +103,9 @@ class Stdio:
         self._host = options.node_name
         self._template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE) or None
         self._merged = same_file(1, 2)
-        stdout = stderr if self._merged else StreamWriter(1, options.node_name, on_loss=self._lacks_output)
+        stdout = stderr if self._merged else StreamWriter(1, options.node_name)
+        self._is_data = stdout_is_data()
+        self._losses = Losses(warn)
         self._writers = {OUT: stdout, ERR: stderr}
         mode = os.fstat(1).st_mode
         self._has_reader = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
@@ -110,6 +116,7 @@ class Stdio:
         self._copies: dict[int, FilteredCopy] = {}
         self._handed: list[int] = []  # the workers' ends
         self._kept: frozenset[int] = frozenset()  # local ranks whose workers go on after the last round
+        self._may_go_on = False  # the streams of the last round, for the background
         logging = any(routing.logged for routing in routings(options, 0).values())
         self._has_folders = options.log_dir not in (None, os.devnull) or logging
         self._has_moved_error_files = False
@@ -183,7 +190,7 @@ class Stdio:
         plan = files.plan
         self._copies = self._copies or self._make_copies(files.filtered)
         speakers = {local_rank for (local_rank, _), routing in plan.items() if routing.shown}
-        alone = len(speakers) <= 1 and self._template is None
+        alone = len(speakers) <= 1 and self._template is None and not self._options.hosts
         # A full disk must not end the training, so the relay writes to a file.
         is_file = not self._has_reader and not self._writers[OUT].is_terminal
         may_be_direct = seat.world_size == 1 and not (is_file or self._options.step_pattern or seat.service)
@@ -191,23 +198,23 @@ class Stdio:
             self.memory.begin_round(seat.round, seat.first_rank, seat.slots)
         handed = {}
         for local_rank in range(seat.slots):
-            prefix = None if alone else self._prefix(seat, local_rank)
+            out, err = plan[local_rank, OUT], plan[local_rank, ERR]
+            prefixes = {it: self._prefix(seat, local_rank, it, plan[local_rank, it], alone=alone) for it in (OUT, ERR)}
             if local_rank in self._kept:
-                for stream in (OUT, ERR):
+                for stream, prefix in prefixes.items():
                     if prefix is not None and (key := (local_rank, stream)) in self._streams:
                         self._streams[key].rename(prefix)
                 continue
-            out, err = plan[local_rank, OUT], plan[local_rank, ERR]
             is_one_terminal = self._merged and self._writers[ERR].is_terminal
-            if prefix is None and is_one_terminal and out.logged and err.logged:
-                prefix = b""  # a bar in one pipe must not overwrite the lines of the other
-            theirs = self._one(local_rank, ERR, files, prefix)
             is_only_shown = out == StreamRouting(shown=True, logged=False)
+            is_shared = is_only_shown and err == out and self._merged and (alone or is_one_terminal)
+            theirs = self._one(local_rank, ERR, files, prefixes[ERR], is_stdout=is_shared)
             direct = alone and is_only_shown and may_be_direct
-            if is_only_shown and err == out and self._merged and (alone or is_one_terminal):
+            if is_shared:
                 handed[local_rank] = (theirs, theirs)
             else:
-                handed[local_rank] = (1 if direct else self._one(local_rank, OUT, files, prefix), theirs)
+                own = 1 if direct else self._one(local_rank, OUT, files, prefixes[OUT], is_stdout=True)
+                handed[local_rank] = (own, theirs)
                 self.memory.lacks_stdout = direct
         return handed
 
@@ -230,10 +237,7 @@ class Stdio:
     @property
     def loss(self) -> str:
         """Why stdout lacks output of the workers. Empty: it does not."""
-        return self._writers[OUT].loss
-
-    def _lacks_output(self, why: str) -> None:
-        self._warn(messages.lacks_output(why))
+        return self._losses.of_stdout
 
     # ------------------------------------------------------------------------------------------------ and ends
 
@@ -259,12 +263,17 @@ class Stdio:
         tail = StreamTail() if stream is None else stream.tail
         return tail.with_traceback() if raised else tail.last
 
-    async def finish(self, keep: frozenset[int] = frozenset()) -> dict[int, Stream]:
+    async def finish(self, keep: frozenset[int] = frozenset(), *, may_go_on: bool = False) -> dict[int, Stream]:
         """Show the rest after the round is over. `keep`: local ranks whose workers go on, and so do their streams and
-        files. Return the other streams with held-back output by local rank."""
+        files. Return the other streams with held-back output by local rank. `may_go_on`: so does a stream that a
+        process in the background has open."""
         self.handed_over()
         self._kept = keep
         kept = self._of_kept(self._streams)
+        self._may_go_on = may_go_on
+        if may_go_on:
+            await self._relay.drain(self._streams.values())
+            kept |= {key: stream for key, stream in self._streams.items() if not stream.ended}
         streams = {key: stream for key, stream in self._streams.items() if key not in kept}
         self._streams = kept
         await self._relay.finish(streams.values())
@@ -274,14 +283,23 @@ class Stdio:
         await self.log_dir.collect_error_files()
         return {local_rank: stream for (local_rank, _), stream in streams.items() if stream.folded}
 
-    async def close(self) -> None:
-        """Return when stdout is written, or its reader is given up. Call it after the last round."""
+    async def close(self, *, has_background: bool = False) -> None:
+        """Return when stdout is written, or its reader is given up. Call it after the last round. `has_background`:
+        processes go on, which may still write."""
+        last = dict(self._streams) if self._may_go_on else {}
+        if has_background:
+            await self._relay.hand_over(last.values())
         await self.finish()
+        for stream in last.values():
+            stream.unfold()
         await self._relay.close()
         await self.log_dir.close()
         await self._writers[OUT].flush()
         if not self._merged:
             self._writers[OUT].close()
+        for (_, name), stream in last.items():
+            if stream.orphan_fd >= 0:
+                pass_on(stream.orphan_fd, name if stream.shown else None, stream.log.path if stream.log else "")
 
     def _of_kept(self, things: dict[Key, T]) -> dict[Key, T]:
         """Return what belongs to workers that go on."""
@@ -289,20 +307,23 @@ class Stdio:
 
     # ------------------------------------------------------------------------------------------------ one stream
 
-    def _one(self, local_rank: int, stream: int, files: RoundFiles, prefix: bytes | None) -> int:
-        """Return the worker's end of a stream."""
+    def _one(self, local_rank: int, stream: int, files: RoundFiles, prefix: bytes | None, *, is_stdout: bool) -> int:
+        """Return the worker's end of a stream. `is_stdout`: the worker gets it as that, perhaps as stderr too."""
         routing = files.plan[local_rank, stream]
         # On a terminal, a worker would write colours into its log.
         is_pipe = routing.logged or (stream == OUT and not routing.shown)
         ours, theirs = pipe() if is_pipe else channel(like=stream)
         self._hand(theirs)
         log = self.log_dir.create(files.logs[local_rank, stream]) if routing.logged else None
-        self._add(local_rank, stream, self._stream(ours, stream, prefix, shown=routing.shown, log=log))
+        self._add(local_rank, stream, self._stream(ours, stream, prefix, log, shown=routing.shown, is_stdout=is_stdout))
         return theirs
 
     def _stream(
-        self, fd: int, stream: int, prefix: bytes | None, *, shown: bool = True, log: LogFile | None = None
+        self, fd: int, stream: int, prefix: bytes | None, log: LogFile | None, *, shown: bool, is_stdout: bool
     ) -> Stream:
+        reporters = self._losses.watch(is_stdout=is_stdout, is_shown=shown, is_logged=log is not None)
+        if log is not None:
+            log.on_loss = reporters.log
         terminal = stream if os.isatty(fd) else None
         if terminal is not None:
             copy_size(terminal, fd, len(prefix or b""))
@@ -319,6 +340,8 @@ class Stdio:
             terminal=terminal,
             folding=folding,
             keeps_tail=stream == ERR,
+            is_exact=prefix == b"",
+            on_loss=reporters.console,
         )
 
     def _add(self, local_rank: int, name: int, stream: Stream) -> None:
@@ -330,13 +353,20 @@ class Stdio:
         self._handed.append(fd)
         return fd
 
-    def _prefix(self, seat: Assignment, local_rank: int) -> bytes:
+    def _prefix(
+        self, seat: Assignment, local_rank: int, stream: int, routing: StreamRouting, *, alone: bool
+    ) -> bytes | None:
+        """Return the prefix of a stream's lines. None: it has none, and no other worker's lines come between them."""
         rank = seat.first_rank + local_rank if seat.is_seat else "?"
-        if self._template is None:
-            text = f"[{self._host}:{rank}] "
-        else:
+        if self._template is not None:
             words = {"role_name": self._options.role, "rank": rank, "local_rank": local_rank}
             text = Template(self._template).safe_substitute(words, hostname=os.uname().nodename)
+        elif not alone and not (stream == OUT and self._is_data):
+            text = f"[{self._host}:{rank}] "
+        elif routing.shown and routing.logged:
+            text = f"[{self._options.role}{local_rank}]:"  # torchrun's, for --tee
+        else:
+            return None if alone else b""
         return text.encode("utf-8", "backslashreplace")
 
     def _make_copies(self, paths: Mapping[int, str]) -> dict[int, FilteredCopy]:

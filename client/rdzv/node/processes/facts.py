@@ -17,6 +17,8 @@ class WorkerCommand:
     env: Mapping[str, str]  # the whole environment
     cpus: tuple[int, ...] = ()  # it may use only these; empty: all that this process may use
     hooks: tuple[str, ...] = ()  # see rdzv.bare.hooks; argv is as for `fork`
+    # What it has started may go on after its success: "programs", or "all" with its forks. Empty: nothing
+    outlived_by: str = ""
     stdin: int = 0
     stdout: int = 1
     stderr: int = 2

@@ -111,9 +111,13 @@ class SpawnerProcess:
         with suppress(BlockingIOError, BrokenPipeError):
             os.write(self._lease_fd, INSTANT.pack(math.inf if until is None else until))
 
-    async def close(self) -> None:
-        """Make the spawner kill everything below it, and return when it has ended."""
-        self.link.close()
+    async def close(self, *, releases: bool = False) -> None:
+        """Make the spawner kill everything below it, and return when it has ended. `releases`: except the
+        background."""
+        if releases:
+            self.link.post({"do": "release"})
+        else:
+            self.link.close()
         try:
             async with aio.timeout(CLOSE_S):
                 await self.ended.wait()

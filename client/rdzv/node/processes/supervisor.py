@@ -68,6 +68,7 @@ class Supervisor:
         self._number = 0
         self._stopping: asyncio.Future[int] | None = None
         self._closed = False
+        self.background: tuple[str, ...] = ()  # the names of the processes that `close` has left
         self._was_subreaper = become_subreaper(True)
 
     @classmethod
@@ -116,7 +117,8 @@ class Supervisor:
             workers.append(worker)
             stdio = (command.stdin, command.stdout, command.stderr, *command.pass_fds)
             argv, hooks = debugger.worker_command(command.argv, command.hooks)
-            self._order(spawner, worker, argv, command.env, stdio, fork=command.fork, cpus=command.cpus, hooks=hooks)
+            more = {"cpus": list(command.cpus), "hooks": list(hooks), "outlived_by": command.outlived_by}
+            self._order(spawner, worker, argv, command.env, stdio, fork=command.fork, more=more)
         try:
             results = await asyncio.gather(*(worker.started for worker in workers), return_exceptions=True)
         except asyncio.CancelledError:
@@ -154,13 +156,13 @@ class Supervisor:
         return [replace(self._ends[local_rank], round_uid=round_uid) for local_rank in dead]
 
     async def stop(
-        self, *, signal: int = signals.SIGTERM, grace_s: float, next_round: bool = False, keep: Collection[int] = ()
+        self, *, signal: int = signals.SIGTERM, grace_s: float, next_round: bool = False, keep: Collection[int] = (), spares: bool = False
     ) -> int:
         """Send `signal` to every worker, TERM to the leftovers of each worker that has ended, and KILL to everything
         except helpers after the grace. `next_round`: other nodes wait, so leftovers of workers that ended by themselves
         have less time. `keep`: local ranks whose workers are left alone. Return when no other process of any round is
         left: 0, or how many could not be killed (uninterruptible sleep). A second call during a stop signals again, and
-        the shorter grace counts."""
+        the shorter grace counts. `spares`: the background of workers that have succeeded is left alone."""
         if self._clearing is not None:
             return await asyncio.shield(self._clearing)
         if self._spawner is None:
@@ -168,7 +170,7 @@ class Supervisor:
         if self._stopping is None:
             self._stopping = self._loop.create_future()
         order = {"signal": int(signal), "grace_s": grace_s, "next_round": next_round, "keep": [*self._of_ranks(keep)]}
-        self._spawner.link.post({"do": "stop", **order})
+        self._spawner.link.post({"do": "stop", "spares": spares, **order})
         stuck = self._loop.call_later(grace_s + STUCK_S, self._spawner.kill)
         try:
             return await asyncio.shield(self._stopping)
@@ -310,13 +312,14 @@ class Supervisor:
         """Return the keeper's pid; 0: none is running."""
         return 0 if self._spawner is None else self._spawner.keeper_pid
 
-    async def close(self) -> None:
-        """Kill everything, helpers and the spawner included. No fact is reported after the call. Idempotent."""
+    async def close(self, *, releases: bool = False) -> None:
+        """Kill everything, helpers and the spawner included. No fact is reported after the call. Idempotent.
+        `releases`: what the last stop has spared goes on."""
         if self._closed:
             return
         self._closed = True
         if self._spawner is not None:
-            await self._spawner.close()
+            await self._spawner.close(releases=releases)
         if self._clearing is not None:
             await self._clearing
         if not self._was_subreaper:
@@ -341,7 +344,7 @@ class Supervisor:
 
     def _spawner_ended(self, end: SpawnerEnded) -> None:
         dead, self._spawner = self._spawner, None
-        if dead is not None:
+        if dead is not None and not self.background:
             self._report(end)
             self._clearing = self._loop.create_task(self._clear(dead, end.text))
 
@@ -379,8 +382,7 @@ class Supervisor:
         fds: Sequence[int],
         *,
         fork: bool,
-        cpus: Sequence[int] = (),
-        hooks: Sequence[str] = (),
+        more: Body | None = None,
     ) -> None:
         self._number += 1
         self._children[self._number] = child
@@ -389,8 +391,9 @@ class Supervisor:
             "id": self._number,
             "kind": "worker" if isinstance(child, WorkerProcess) else "helper",
             "fork": fork,
-            "cpus": list(cpus),
-            "hooks": list(hooks),
+            "cpus": [],
+            "hooks": [],
+            **(more or {}),
             **_command(argv, env),
         }
         try:
@@ -432,6 +435,8 @@ class Supervisor:
                     self._report(WorkerImported(round_uid=worker.round_uid, began_at=at, seconds=body["seconds"]))
             case "stopped":
                 self._stopped(body["left"])
+            case "released":
+                self.background = tuple(body["names"])
             case "leftovers":
                 self._report(LeftBehind(names=tuple(body["names"]), kill_s=body["kill_s"]))
             case "zygote_ended":

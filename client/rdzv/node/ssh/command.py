@@ -69,6 +69,7 @@ class SshJob:
         self._own_hosts: set[str] = set()  # the destinations that need no ssh
         self._files: dict[str, str] = {}
         self._script = ""  # the digest of the command's copy
+        self._ready = 1  # hosts that have passed their first check
         self._port = 0  # of the command's daemon
         self._address = plan.options.local_addr or host_address() or LOOPBACK  # at which the hosts probably reach it
         self._seated = asyncio.Event()  # the job has had a round
@@ -192,6 +193,7 @@ class SshJob:
         self._handle_signals()
         is_new = self._begin is Begin.START and not self._sight.has_begun
         ready = [index for index, verdict in enumerate(verdicts) if verdict.kind == "ready"]
+        self._ready = max(1, len(ready))
         ranks = {index: rank for rank, index in enumerate(ready[: self._options.max_nodes])} if is_new else {}
         if not is_new:
             self._seated.set()
@@ -311,6 +313,7 @@ class SshJob:
         return LinkCommand(
             start=[f"--node-rank={rank}"] if is_ranked else [],
             may_start=host.running is None,
+            hosts=self._ready,
             daemon=None if self._plan.outlives_command else (address, self._port),
         )
 

@@ -71,8 +71,8 @@ class SshPlan:
         return self.job.run_id if self.is_named else f"{self.job.digest} {self.folder}"
 
 
-def make_plan(line: CommandLine, environ: Mapping[str, str]) -> SshPlan:
-    """Raises UsageError."""
+def make_plan(line: CommandLine, environ: Mapping[str, str], *, is_data: bool = False) -> SshPlan:
+    """`is_data`: stdout gets no prefix by default. Raises UsageError."""
     hosts = _hosts(line)
     _refuse_others(line)
     check_alone(line, environ)
@@ -96,7 +96,7 @@ def make_plan(line: CommandLine, environ: Mapping[str, str]) -> SshPlan:
             defaults["host_daemon"] = "never"
         if host.slots and not options.service:
             defaults["nproc_per_node"] = str(host.slots)
-        if not environ.get(PREFIX_TEMPLATE):  # a node with one worker would print no prefix
+        if not environ.get(PREFIX_TEMPLATE) and not is_data:  # a launcher's own stdout is a pipe in any case
             defaults["log_line_prefix_template"] = f"[{name}:${{rank}}] "
         words = [f"--{ARGUMENTS[dest].name}={text}" for dest, text in defaults.items() if dest not in line.given]
         imposed = {**shared, GPUS: host.gpus} if host.gpus else shared

@@ -85,6 +85,7 @@ class LinkCommand(Struct, frozen=True, kw_only=True):
     start: list[str] | None = None  # follow the launcher. If none runs, start one with these further options
     may_start: bool = True  # False: only follow
     daemon: tuple[str, int] | None = None  # with `start`: the address and the port of the command's daemon
+    hosts: int = 1  # with `start`: how many get a launcher
     signal: int = 0  # for the launcher
     receipt: Receipt | None = None
 
@@ -100,6 +101,7 @@ class ShimTask(Struct, frozen=True, kw_only=True):
     daemon: tuple[str, int] | None  # the launcher ends with this daemon of the command; None: it does not
     patience_s: float
     is_merged: bool
+    hosts: int = 1  # see LinkCommand
 
 
 class Running(Struct, frozen=True, kw_only=True, tag=True):

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from rdzv.node import messages
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.output.console import Console
+from rdzv.node.output.losses import Losses
 from rdzv.node.output.marks import Marked
-from rdzv.node.output.writer import StreamWriter, same_file
+from rdzv.node.output.writer import StreamWriter, same_file, stdout_is_data
 from rdzv.node.ssh.merging import JOB, LauncherLine, Merger, Piece
 from rdzv.node.ssh.plan import SshPlan
 from rdzv.node.ssh.protocol import WorkerBytes
@@ -29,7 +30,10 @@ class Screen:
         may_drop = plan.outlives_command  # such a job must not wait for a command
         stderr = StreamWriter(2, JOB, may_drop=may_drop)
         self.is_terminal = stderr.is_terminal
-        stdout = stderr if self.is_merged else StreamWriter(1, JOB, may_drop=may_drop, on_loss=self._lacks_output)
+        stdout = stderr if self.is_merged else StreamWriter(1, JOB, may_drop=may_drop)
+        self._is_data = stdout_is_data()
+        self._losses = Losses(self.warn)
+        self._on_loss = {fd: self._losses.watch(is_stdout=fd == 1).console for fd in (1, 2)}
         self._writers = {1: stdout, 2: stderr}
         names = (JOB, *(node.name for node in plan.nodes))
         self._consoles = {
@@ -79,7 +83,7 @@ class Screen:
         """Print the outcome of the job, and return the command's exit code when all is written."""
         self._write(self._merger.tick(math.inf))
         await self._writers[1].flush()
-        if (loss := self._writers[1].loss) and not code:
+        if (loss := self._losses.of_stdout) and not code:
             self.inform(messages.succeeded_without_output(loss))
             code = DO_NOT_RUN_AGAIN
         else:
@@ -89,17 +93,14 @@ class Screen:
             writer.close()
         return code
 
-    def _lacks_output(self, why: str) -> None:
-        self.warn(messages.lacks_output(why))
-
     def _write(self, pieces: Iterable[Piece]) -> None:
         for piece in pieces:
             if isinstance(piece, LauncherLine):
                 self._print(piece)
                 continue
             fd, data = piece.output.fd, piece.output.text.encode("latin-1")
-            source = self._sources.setdefault((piece.node, fd), object())
-            self._writers[fd].put(data, source, prefix=f"[{piece.node}] ".encode())
+            source = None if fd == 1 and self._is_data else self._sources.setdefault((piece.node, fd), object())
+            self._writers[fd].put(data, source, prefix=f"[{piece.node}] ".encode(), on_loss=self._on_loss[fd])
 
     def _print(self, line: LauncherLine) -> None:
         topic = Topic.WARN if line.is_warning else Topic.NEWS

@@ -109,7 +109,7 @@ class Shim:
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT if self._launch.is_merged else asyncio.subprocess.PIPE,
-            env={**os.environ, marks.VARIABLE: "1"},
+            env={**os.environ, marks.VARIABLE: str(self._launch.hosts)},
             preexec_fn=partial(prctl, SET_PDEATHSIG, signal.SIGTERM),
             start_new_session=True,
         )

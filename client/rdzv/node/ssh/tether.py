@@ -101,6 +101,7 @@ class Tether:
             program=host.program,
             argv=[*options, *request.argv],
             daemon=order.daemon,
+            hosts=order.hosts,
             patience_s=request.patience_s,
             is_merged=request.is_merged,
         )

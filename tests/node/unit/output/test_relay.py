@@ -293,22 +293,11 @@ def test_a_signal_ends_the_wait_for_a_reader_and_that_is_a_loss(monkeypatch) -> 
         await flushing
 
     run(story)
-    assert writer.loss == "its reader was too slow"
+    assert seen == ["its reader was too slow"]
     reader.start()
     writer.close()
     writer._thread.join()
     reader.end()
-
-
-@pytest.mark.parametrize(("own", "losses"), [(False, ["No space left on device"]), (True, [])])
-def test_only_a_failed_write_of_a_workers_output_is_a_loss(own, losses) -> None:
-    seen = []
-    with open("/dev/full", "wb") as full:
-        writer = StreamWriter(full.fileno(), "host", on_loss=seen.append)
-        for _ in range(3):
-            writer.put(b"line\n", own=own)
-        writer.close()
-    assert seen == losses
 
 
 def test_on_a_terminal_the_worker_has_a_terminal_of_the_same_size() -> None:
