@@ -120,10 +120,15 @@ def allow_tracing(pid: int) -> None:
 
 
 def relax_stream_capture() -> None:
-    """Keep the calls of this thread from failing a CUDA graph that another thread captures."""
-    for runtime in ("cuda", "hip"):
-        with suppress(AttributeError):  # torch has the other runtime, or has linked this one statically
-            getattr(_libc, f"{runtime}ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_RELAXED)))
+    """Keep the calls of this thread from failing a CUDA graph that another thread captures.
+
+    It calls the driver, because the function of CUDA's runtime would make a context on the first GPU.
+    """
+    with suppress(OSError, AttributeError):  # the process has not loaded that driver
+        driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
+    with suppress(AttributeError):  # torch is not built for AMD's GPUs
+        _libc.hipThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
 
 
 def _wait_for_ever(_: object) -> int:

@@ -6,6 +6,7 @@ counting.py  counts the steps of a script that reports none
 optimizers.py reads the optimizers' own counts, which show a restart that loses steps
 saves.py     notifies the launcher of saves and loads, and pauses for a stop
 weights.py   looks for NaN in the weights, now and then
+transfers.py reads numbers from a GPU without waiting for it
 tally.py     its time in steps and in phases
 own_time.py  the part of that time in which it does not wait for other workers
 evidence.py  how this process can say what it does while it hangs

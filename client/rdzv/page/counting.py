@@ -1,8 +1,8 @@
 """Count the steps of a script that may never have heard of this package. rdzv.bare.hooks calls this.
 
 The count has its own words in the page, at COUNTED. Nothing that decides about a job reads them, unless an option asks
-for it. Without a limit for hangs, a step patches nothing, and starts a thread only on GPUs. Only one step of a round
-may wait for a GPU; see rdzv.page.optimizers.
+for it. Without a limit for hangs, a step patches nothing, and starts a thread only on GPUs. No step waits for a
+GPU; see rdzv.page.transfers.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Final
 
 from rdzv.compat import library_private, loaded_torch
-from rdzv.page import mine, optimizers, saves, sigterm, tally, weights
+from rdzv.page import mine, optimizers, saves, sigterm, tally, transfers, weights
 from rdzv.page.layout import COUNTED, FIRST_STEPS, NO_STEP, OPTIMIZERS_MAX, Stage, Word, optimizer_words
 
 UPDATES_MAX = 4096  # in one step; a script may make a new optimizer for each update
@@ -68,16 +68,28 @@ class _Counter:
             updated.clear()
             self._begin_step()
         updated.add(id(owner))
-        own = self._own.get(id(owner))
-        if own is None and len(self._own) < OPTIMIZERS_MAX:
-            own = self._own[id(owner)] = optimizers.OwnCount(optimizer_words(self.page.words, len(self._own)))
-        if own is not None:
-            own.note_update(owner, optimizer, words[_COUNT])
-        if self._looks and len(updated) <= OPTIMIZERS_MAX:
-            self._weights.look(optimizer)
+        self._read(owner, optimizer)
         if self.page.words[_HAS_WRITTEN]:
             saves.after_step(self.page)
         return True
+
+    def _read(self, owner: object, optimizer: object) -> None:
+        """Read the optimizer's own count and its weights, as far as that is due."""
+        is_captured = transfers.is_captured()
+        if not is_captured:
+            if optimizers.COUNTS.pending:
+                optimizers.COUNTS.poll()
+            if self._weights.results.pending:
+                self._weights.results.poll()
+        own = self._own.get(id(owner))
+        if own is None and len(self._own) < OPTIMIZERS_MAX:
+            own = self._own[id(owner)] = optimizers.OwnCount(optimizer_words(self.page.words, len(self._own)))
+            if not is_captured:
+                self._weights.warm_up(optimizer)
+        if own is not None:
+            own.note_update(owner, optimizer, self._words[_COUNT], is_captured=is_captured)
+        if self._looks and not is_captured and len(self._updated) <= OPTIMIZERS_MAX:
+            self._weights.look(optimizer)
 
     def _begin_step(self) -> None:
         now = time.monotonic_ns()
@@ -94,6 +106,7 @@ class _Counter:
     def _begin_round(self) -> None:
         self._words[Word.COMPILED] = loaded_torch.compiled_ns()
         self._own.clear()
+        optimizers.COUNTS.pending.clear()
         if self.page.words[Word.WATCHES_COUNT] and (page := mine.page()) is not None:
             from rdzv.page import evidence, motion
 
@@ -107,7 +120,7 @@ class _Counter:
 
 
 def _has_peers_on_gpus() -> bool:
-    return os.environ.get("WORLD_SIZE", "1") != "1" and getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
+    return os.environ.get("WORLD_SIZE", "1") != "1" and transfers.uses_cuda()
 
 
 def _script_has_rdzv() -> bool:

@@ -15,7 +15,7 @@ import os
 import socket
 import sys
 
-from rdzv.compat import loaded_torch
+from rdzv.compat import loaded_torch, native
 from rdzv.page.layout import SOCKET
 from rdzv.page.mine import Page
 
@@ -42,5 +42,6 @@ def _run(listener: socket.socket) -> None:
             connection, _ = listener.accept()
             with contextlib.suppress(OSError), connection:
                 connection.settimeout(SEND_S)
+                native.relax_stream_capture()  # a dump queries the events of collectives
                 lines = b"".join(trace + b"\n" for trace in loaded_torch.flight_records())
                 connection.sendall(lines + b"\n", socket.MSG_NOSIGNAL)

@@ -17,6 +17,7 @@ import termios
 import time
 from collections.abc import Callable
 
+from rdzv.page import optimizers
 from rdzv.page.layout import NEWS, Word, mark_of
 from rdzv.page.mine import Page
 
@@ -54,6 +55,7 @@ def begin(page: Page, call: str, **fields: object) -> bool:
     A worker sends first, and then reads the gate. The launcher closes the gate first, and then reads the news. So at
     least one of them sees the other.
     """
+    optimizers.COUNTS.finish()  # the last update may have been skipped
     words = page.words
     words[Word.HAS_WRITTEN] = 1
     is_sent = send(page, "begin", must_arrive=False, call=call, step=words[Word.STEP], **fields)

@@ -77,6 +77,12 @@ int cuCtxGetCurrent(void **context) {
   return SUCCESS;
 }
 
+// The runtime keeps the mode of each thread.
+int cuThreadExchangeStreamCaptureMode(int *mode) {
+  int (*exchange)(int *) = dlsym(RTLD_DEFAULT, "cudaThreadExchangeStreamCaptureMode");
+  return owner == getpid() && exchange ? exchange(mode) : NOT_INITIALIZED;
+}
+
 int cuGetErrorString(int error, const char **text) {
   *text = "error of the stand-in";
   return SUCCESS;

@@ -1,6 +1,5 @@
 """The rare look for NaN."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -26,9 +25,3 @@ def test_weights_without_values_are_passed_over():
     freed = torch.ones(100)
     freed.untyped_storage().resize_(0)
     assert has_nan(torch.full((2,), torch.nan), torch.empty(0), torch.ones(2, device="meta"), freed)
-
-
-def test_nothing_is_read_while_a_graph_is_captured(monkeypatch):
-    cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=lambda: True)
-    monkeypatch.setitem(sys.modules, "torch.cuda", cuda)
-    assert not has_nan(torch.full((2,), torch.nan))

@@ -48,9 +48,11 @@ def test_a_freed_slot_is_empty_although_gvisor_reports_its_blocks(monkeypatch):
     os.close(slot.fd)
 
 
-@pytest.mark.parametrize("runtime", ["cuda", "hip"])
-def test_our_threads_relax_the_capture_mode_of_either_runtime(monkeypatch, runtime):
+@pytest.mark.parametrize("maker", ["cu", "hip"])
+def test_our_threads_relax_the_capture_mode_of_either_maker(monkeypatch, maker):
     modes = []
-    monkeypatch.setattr(native, "_libc", SimpleNamespace(**{f"{runtime}ThreadExchangeStreamCaptureMode": modes.append}))
+    library = SimpleNamespace(**{f"{maker}ThreadExchangeStreamCaptureMode": modes.append})
+    monkeypatch.setattr(native, "_libc", library)
+    monkeypatch.setattr(native.ctypes, "CDLL", lambda *_: library)
     native.relax_stream_capture()
     assert [mode._obj.value for mode in modes] == [2]
