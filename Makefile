@@ -41,8 +41,8 @@ help:  ## list these targets
 demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
 	$(BIN)/python examples/demo.py
 
-gpu-check:  ## try the main features on two GPUs, with the torch of the active Python, and print a table
-	$(PYTHON) examples/gpu_check/check.py
+gpu-check:  ## try the main features on one GPU or two, with the torch of the active Python; ROWS chooses some
+	$(PYTHON) examples/gpu_check/check.py $(ROWS)
 
 # The decisions of the daemon, of the launcher and of the catalogue. None needs a process.
 PURE_CORES = tests/daemon/unit/core tests/node/unit/agent tests/rescue/unit/worker/identity
