@@ -179,6 +179,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     limit_s: float = 0.0  # how long it may make no progress; 0: no limit
     process_state: str = ""  # as in /proc; empty: unknown
     moves_data: bool = False  # it reads or writes files
+    computes: bool = False  # it or its children use a CPU. So does a wait for a GPU
     stack: tuple[str, ...] = ()  # Python frames of the main thread, innermost first; empty: unknown
     collectives: tuple[Collective, ...] = ()
     answers: bool = False  # `collectives` is known

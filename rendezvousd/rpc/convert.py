@@ -343,6 +343,7 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         limit_s=min(it.limit_ms, NUMBER_MAX) / 1000,
         process_state=short_text(it.process_state),
         moves_data=it.moves_data,
+        computes=it.computes,
         stack=tuple(short_text(frame) for frame in islice(it.stack, FRAMES_MAX)),
         collectives=tuple(_collective(call) for call in islice(it.collectives, COLLECTIVES_MAX)),
         answers=it.answers,

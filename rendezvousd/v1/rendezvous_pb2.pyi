@@ -2601,6 +2601,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     PAUSE_FIELD_NUMBER: builtins.int
     WAITS_FOR_FIELD_NUMBER: builtins.int
     LIVING_THREADS_FIELD_NUMBER: builtins.int
+    COMPUTES_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -2625,6 +2626,8 @@ class WorkerEvidence(google.protobuf.message.Message):
     """it waits for this process of its DataLoader, and `stack` is that one's; 0: it does not"""
     waits_for: builtins.str
     """"terminal", "service", "compiler", "peers", or "gil" if it holds the GIL; empty: unknown"""
+    computes: builtins.bool
+    """it or its children use a CPU at this moment. So does a wait for a GPU"""
     @property
     def stack(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """the Python frames of its main thread, innermost first: "load (/home/me/data.py:12)" """
@@ -2661,9 +2664,10 @@ class WorkerEvidence(google.protobuf.message.Message):
         pause: global___Pause | None = ...,
         waits_for: builtins.str = ...,
         living_threads: collections.abc.Iterable[builtins.str] | None = ...,
+        computes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "living_threads", b"living_threads", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps", "waits_for", b"waits_for"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "computes", b"computes", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "living_threads", b"living_threads", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps", "waits_for", b"waits_for"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
 

@@ -105,6 +105,7 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         limit_ms=round(it.limit_s * 1000),
         process_state=it.process_state,
         moves_data=it.moves_data,
+        computes=it.computes,
         stack=it.stack,
         collectives=[
             pb.Collective(group=call.group, number=call.number, name=call.name, pending=call.pending)

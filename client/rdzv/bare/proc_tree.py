@@ -76,6 +76,11 @@ def started(pid: int) -> int:
     return int(fields[19]) if (fields := stat(pid)) else 0
 
 
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of all threads of a process; 0 if it is gone."""
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") if (fields := stat(pid)) else 0.0
+
+
 def page_faults(pid: int) -> int:
     """Return how many pages the process has touched for the first time; 0 if it is gone."""
     return int(fields[7]) + int(fields[9]) if (fields := stat(pid)) else 0

@@ -13,6 +13,7 @@ fsdp.py             flat parameters and gathered weights
 These need only the standard library:
 
 loaded_torch.py     torch, for code that must not import it
+group_timeouts.py   the timeouts of process groups, for --collective-timeout
 tuned_kernels.py    the paths in the autotuners of a cached graph
 precompiled_header.py  Inductor's C++ header, which a cached graph does not need
 library_private.py  multiprocessing, queue, datasets, pandas and Megatron

@@ -164,10 +164,10 @@ def evidence(job: Job, round_: Round) -> dict[int, tuple[WorkerEvidence, Seat]]:
     return found
 
 
-def hung(culprit: Culprit, seats: dict[int, Seat], lasted: str, now: float) -> Cause:
+def hung(culprit: Culprit, seats: dict[int, Seat], lasted: str, now: float, *, works: bool = False) -> Cause:
     """Return the `Cause` for a round that breaks because `culprit` hangs. It names a node and a failure only if a
     single worker is to blame. `seats`: by rank. `lasted`: how the hang has shown itself, such as "no progress for 120
-    s"."""
+    s". `works`: the culprit was only late, because it was still working."""
     if not culprit.workers:
         return Cause(kind=CauseKind.WORKER_HUNG, at=now, text=f"{lasted}: {culprit.why}")
     named = [f"rank {it.rank} on {seats[it.rank].name}" for it in culprit.workers[:NAMES_MAX]]
@@ -176,7 +176,8 @@ def hung(culprit: Culprit, seats: dict[int, Seat], lasted: str, now: float) -> C
     names = named[0] if len(named) == 1 else f"{', '.join(named[:-1])} and {named[-1]}"
     first = culprit.workers[0]
     place = f" at {first.place}" if first.place else ""
-    text = f"{names} {'hangs' if len(named) == 1 else 'hang'}{place}: {lasted}; {culprit.why}"
+    one, several = ("was still working", "were still working") if works else ("hangs", "hang")
+    text = f"{names} {one if len(named) == 1 else several}{place}: {lasted}; {culprit.why}"
     if len(culprit.workers) > 1:
         return Cause(kind=CauseKind.WORKER_HUNG, at=now, text=text)
     seat = seats[first.rank]

@@ -17,7 +17,7 @@ PLACES_MAX = 4
 BATCHES = "the ranks probably have different numbers of batches, so give each rank the same number"
 ONE_RANK = "only rank {rank} calls this collective, so call it on all ranks"
 EITHER = "rank {rank} has a different number of batches or an extra collective, so give all ranks the same"
-RANK_0 = "if rank 0 needs this long, raise the timeout of init_process_group, or do that work before the job"
+RANK_0 = "if rank 0 needs this long, raise {option}, or do that work before the job"
 
 _BACKWARD = "backward"
 _IN_STEP = (_BACKWARD, "_engine_run_backward", "_pre_forward", "pre_forward", "_sync_buffers", "post_backward")
@@ -34,16 +34,17 @@ class CallSite(Struct, frozen=True):
     waits: bool
 
 
-def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
+def describe(workers: Sequence[WorkerEvidence], world_size: int, option: str = "--hang-timeout") -> str:
     """Return for people in which call and at which line each rank is, the rarest first, with advice if that shows a
-    usual mistake. Empty: the stacks show nothing."""
+    usual mistake. Empty: the stacks show nothing. `option` sets the limit that has ended the round; empty: the caller
+    gives that advice."""
     groups = _by_place(workers)
     if not any(place.line for place in groups) and len({place.call for place in groups} - {""}) < 2:
         return ""
     texts = first_few([_text(place, ranks) for place, ranks in groups.items()], "places", PLACES_MAX)
     is_complete = sum(map(len, groups.values())) == world_size
     has_other_reason = any(worker.loader_pid for worker in workers) or _wait_for_same_call(workers)
-    if is_complete and not has_other_reason and (cure := _cure(groups)):
+    if is_complete and not has_other_reason and (cure := _cure(groups, option)):
         texts.append(cure)
     return "; ".join(texts)
 
@@ -118,11 +119,11 @@ def _text(place: CallSite, ranks: list[int]) -> str:
     return " ".join(words)
 
 
-def _cure(groups: dict[CallSite, list[int]]) -> str:
+def _cure(groups: dict[CallSite, list[int]], option: str) -> str:
     """Return advice if the call sites of all ranks show a usual mistake, such as uneven numbers of batches or a
     collective that only one rank calls. Empty: they show none."""
     if absent := [ranks for place, ranks in groups.items() if not place.waits]:
-        return RANK_0 if absent == [[0]] and len(groups) > 1 else ""
+        return RANK_0.format(option=option) if option and absent == [[0]] and len(groups) > 1 else ""
     if len(groups) != 2 or not all(place.call for place in groups):
         return ""
     if any(word in place.call for place in groups for word in _PAIRED):

@@ -18,13 +18,15 @@ from rendezvousd.core.job import Examined, Job
 from rendezvousd.core.round import Round
 
 UNASKED = 0
+OPTION = "--collective-timeout"
 
 
 def examine(job: Job, round_: Round, _now: float) -> Examined:
     """Blame the worker that has not entered a collective in which the others have timed out.
 
     Rule "Timeout": If a timeout of NCCL, gloo or the store breaks a round, each node reports which workers had entered
-    the collective. The root cause is a worker that had not, and it says where each rank was.
+    the collective. The root cause is a worker that had not, and it says where each rank was. If that worker
+    computed or moved data, the cause names the option that gives it more time.
     Why: That worker is still alive, and only its victims fail.
     Checked in tests/daemon/unit/core/failures/test_health.py.
 
@@ -55,14 +57,17 @@ def examine(job: Job, round_: Round, _now: float) -> Examined:
     else:
         return job, None
     workers = _with_victims(workers, round_)
-    where = places.describe(workers, round_.world_size)
+    works = bool(culprit.workers) and all(it.computes or it.moves_data for it in culprit.workers)
+    where = places.describe(workers, round_.world_size, "" if works else OPTION)
     if not culprit.workers:
         unknown = "" if places.show_different_calls(workers) else "it is not known which worker is the reason"
         note = "; ".join(filter(None, (lasted, unknown, where)))
         return job, (replace(round_.causes[0], note=note), *round_.causes[1:])
     if not culprit.workers[0].stack and culprit.workers[0].no_stack:
         culprit = replace(culprit, why=f"{culprit.why}; {culprit.workers[0].no_stack}")
-    cause = hung(culprit, {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at)
+    if works:
+        culprit = replace(culprit, why=f"{culprit.why}; if that work needs this long, raise {OPTION}")
+    cause = hung(culprit, {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at, works=works)
     return job, (replace(cause, note=where),)
 
 

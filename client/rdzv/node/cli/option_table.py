@@ -420,6 +420,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "collective-timeout",
+            "SECONDS",
+            "raise the timeout of each process group to at least this, also of those that a framework makes (none)",
+            as_timeout,
+            ours=True,
+        ),
+        Argument(
             "warn-after",
             "SECONDS",
             "print where the workers are if a stall, their first step or their exit takes this long; 0: never (180)",

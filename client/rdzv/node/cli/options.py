@@ -91,6 +91,7 @@ class Options(NodeOptions):
     checkpoint_dir: str = ""  # absolute
     on_step_loss: str = "warn"
     bad_numbers: str = "retry"  # with --rescue
+    collective_timeout_s: float | None = None
     warn_after_s: float = 180.0  # 0: never
     warns_of_size: bool = True
     rescue_dir: str = ""  # absolute; empty: the workers choose
@@ -261,6 +262,8 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     rescue = _rescue(line)
     if rescue and not forkable:
         raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
+    if options.collective_timeout_s and not forkable:
+        raise UsageError("--collective-timeout needs a script or a module of Python source, which it runs with hooks")
     if line.script_args[:1] == ("--",):
         notes.append("the script gets the -- after its name, which torchrun drops; rdzvrun needs none")
     return replace(

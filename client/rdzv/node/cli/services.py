@@ -16,6 +16,7 @@ _NOT_FOR_SERVICE = ("needs", "role", "wrap", "rescue", "virtual_local_rank")
 _OF_TRAINERS = (
     *("nnodes", "max_restarts", "node_multiple", "segment_size", "outage_timeout"),
     *("hang_timeout", "start_timeout", "exit_timeout", "exit_barrier_timeout", "progress", "start_method"),
+    "collective_timeout",
 )
 
 

@@ -29,7 +29,7 @@ from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.hosting.host_plan import host_hint
-from rdzv.node.launcher import draining, file_timer
+from rdzv.node.launcher import collective_timeout, draining, file_timer
 from rdzv.node.launcher.compile_cache.carrier import Carrier, make_carrier, warn_of_network
 from rdzv.node.launcher.compile_cache.host import cache_hooks
 from rdzv.node.launcher.context import NodeContext
@@ -131,6 +131,7 @@ class LauncherParts:
         # A spare that a command submits with sbatch would inherit the private folder, and take it for the user's own.
         of_commands = dict(environ)
         environ.update({} if self.cache is None else self.cache.variables)
+        environ.update(collective_timeout.variables(options, environ))
         # The spawner starts first, before this process has threads whose locks a child could inherit. The zygote starts
         # with it, because its imports take the longest.
         self.supervisor = await processes.Supervisor.start(

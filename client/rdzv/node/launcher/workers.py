@@ -21,6 +21,7 @@ from rdzv.node.agent import facts, model, orders
 from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
+from rdzv.node.launcher import collective_timeout
 from rdzv.node.launcher.compile_cache.host import cache_hooks
 from rdzv.node.launcher.oom import moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
@@ -269,7 +270,9 @@ class Workers:
         """Return the hooks that the options add to each worker; see rdzv.bare.hooks."""
         of_rescues = self.rescues.hooks() if can_rescue(self._options, self._environ) else ()
         of_cache = cache_hooks(self._options, self._environ)
-        return worker_hooks(self._options, self._environ) + of_rescues + of_cache
+        return (
+            worker_hooks(self._options, self._environ) + of_rescues + of_cache + collective_timeout.hooks(self._options)
+        )
 
     async def _write_token(self, run_id: str) -> str:
         """Return the path of the file with the workers' token. Empty: they get it as a variable. Raises OSError."""

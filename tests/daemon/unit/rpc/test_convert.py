@@ -140,7 +140,7 @@ def test_what_a_worker_does_arrives_complete() -> None:
         "rank": 3, "local_rank": 4, "pid": 5, "idle_s": 6.0, "limit_s": 7.0, "process_state": "S", "moves_data": True,
         "stack": ("f (x.py:1)",), "answers": True, "no_stack": "why", "is_awaited": True, "steps": 9, "loader_pid": 10,
         "pause": WorkerPause(step=0, place=11, is_long=True, works=True), "waits_for": "terminal",
-        "living_threads": ("uploader at f (x.py:2)",),
+        "living_threads": ("uploader at f (x.py:2)",), "computes": True,
     }  # fmt: skip
     sent = WorkerEvidence(**values, collectives=(Collective(**call),))  # type: ignore[arg-type]
     hang = Hang(suspected=True, check=8, workers=(sent,), no_progress=True)

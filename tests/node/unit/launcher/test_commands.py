@@ -98,7 +98,7 @@ def wrapped(form, option, value):
 
 
 def must_be_refused(form, option):
-    needs_source = {"--rescue", "--rehearse", "--late-seats"}
+    needs_source = {"--rescue", "--rehearse", "--late-seats", "--collective-timeout="}
     return not form.is_source and not needs_source.isdisjoint(spelled(option, ""))
 
 

@@ -19,7 +19,7 @@ from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from rdzv.bare.proc_tree import catches, descendants, process_state, read_fields, status
+from rdzv.bare.proc_tree import catches, cpu_s, descendants, process_state, read_fields, status
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.launcher.watch.recorder import QUICK_S, FlightRecorders
 from rdzv.page.evidence import STACK_SIGNAL
@@ -31,6 +31,7 @@ from rendezvousd.common.stacks import frame, innermost, is_own, without_ours
 WATCH_S = 0.3  # how long a worker's input and output are watched
 # Less is what a progress bar or a log writes meanwhile.
 MOVED_BYTES = 64 << 10
+COMPUTING_SHARE = 0.5  # of one CPU. The threads of a worker that waits use far less
 PYSPY_S = 0.8
 LOADERS_S = 2.2  # from the beginning until the last stack of a loader's process; the collector waits 2.5 s
 PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which gives EFAULT
@@ -43,6 +44,7 @@ THREADS_MAX = 8
 SOURCE_S = 0.1  # to read a line of the script, whose file system may be what hangs
 NOT_INSTALLED = "py-spy is not installed on this node"
 _NO_FRAMES: tuple[str, ...] = ()
+RUNNING = "R"
 IN_DEBUGGER = "t"  # the process state under gdb, which the daemon does not count as a hang
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
 
@@ -76,6 +78,7 @@ def collect(
     pid, began_at = about.pid, time.monotonic()
     processes = [pid, *descendants(pid)]
     before = _moved_bytes(processes)
+    cpu_before_s = sum(map(cpu_s, processes))
     watched_until = time.monotonic() + WATCH_S
     states = [process_state(pid)]
     dump = recorder.ask() if recorder is not None and states[0] not in NO_ANSWER else None
@@ -91,6 +94,9 @@ def collect(
     # With the default limit the launcher has watched the whole pause, and has left out the traffic of loggers.
     moves = about.pause is None and _moved_bytes(processes) - before >= MOVED_BYTES
     states.append(process_state(pid))
+    # On a busy host, a worker that computes may get little time, but it is always ready to run.
+    cpu_share = (sum(map(cpu_s, processes)) - cpu_before_s) / (time.monotonic() - began_at)
+    computes = set(states) == {RUNNING} or cpu_share >= COMPUTING_SHARE
     if not stack and may_signal and not moves and states[-1] not in NO_ANSWER:
         text, stack = stack_by_signal(pid, page + STACK)
     loader_pid = 0
@@ -114,6 +120,7 @@ def collect(
         # a short uninterruptible sleep is normal
         process_state=states[-1] if len(set(states)) == 1 else "",
         moves_data=moves,
+        computes=computes,
         stack=stack,
         collectives=() if calls is None else calls,
         answers=calls is not None,

@@ -18,11 +18,10 @@ import torch
 import torch.distributed as dist
 
 from rdzv.compat import native
+from rdzv.compat.group_timeouts import MONITOR, MONITOR_S
 from rdzv.rescue.worker import launcher_link, messages
 from rdzv.state import nccl
 
-MONITOR = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"  # up to torch 2.14, a thread ends the process this long after a failure
-MONITOR_S = 1800
 POLL_S = 0.5
 POLLS = 6  # with a failure, until it is reported: a script may be aborting a group that it no longer needs
 
@@ -40,7 +39,8 @@ def make_group(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
         return stock(*args, **named)
     if torch.__version__ < "2.15":
         for name in sorted({MONITOR, "TORCH_NCCL_DESYNC_DEBUG"} & os.environ.keys()):
-            _warn(f"{name} is {os.environ[name]}")
+            if name != MONITOR or _monitor_s() < MONITOR_S:
+                _warn(f"{name} is {os.environ[name]}")
     _timeouts_s.append((named.get("timeout") or timedelta()).total_seconds())
     _start()
     put_back = nccl.keep_alive({MONITOR: str(MONITOR_S)})
@@ -48,6 +48,10 @@ def make_group(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
         return stock(*args, **named)
     finally:
         put_back()
+
+
+def _monitor_s() -> int:
+    return int(given) if (given := os.environ.get(MONITOR, "")).isdecimal() else MONITOR_S
 
 
 @functools.cache
@@ -74,7 +78,7 @@ def _watch(is_ending: threading.Event) -> None:
     """Report the first failure. A blocked call may hold the GIL, so a timer of the kernel ends the process if this
     thread does not run for longer than a collective may take."""
     timer, failed = native.AbortTimer(), 0
-    more_s = int(given) if (given := os.environ.get(MONITOR, "")).isdecimal() else MONITOR_S
+    more_s = _monitor_s()
     while not is_ending.wait(POLL_S):
         timer.start(int(max(_timeouts_s)) + more_s)
         failed = failed + 1 if (text := nccl.any_failure()) else 0

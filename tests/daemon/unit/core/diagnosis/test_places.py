@@ -42,8 +42,8 @@ def test_ranks_are_grouped_by_the_line_of_the_script_with_the_rarest_first():
         ("bsss", places.EITHER.format(rank=0)),
         ("ssbb", places.BATCHES),
         ("sb", places.BATCHES),
-        ("tbbb", places.RANK_0),
-        ("tsss", places.RANK_0),
+        ("tbbb", places.RANK_0.format(option="--hang-timeout")),
+        ("tsss", places.RANK_0.format(option="--hang-timeout")),
     ],
 )
 def test_a_usual_mistake_gets_its_cure(letters, cure):

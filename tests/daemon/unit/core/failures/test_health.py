@@ -186,6 +186,13 @@ def test_after_a_timeout_the_worker_that_has_not_entered_the_collective_is_the_c
     )
 
 
+@pytest.mark.parametrize("work", ["computes", "moves_data"])
+def test_after_a_timeout_the_cause_names_the_option_for_a_worker_that_was_working(work):
+    cause = timed_out(WAITS, {"answers": True, "stack": ("save (train.py:7)",), work: True})
+    assert cause.text.startswith("rank 1 on b was still working at save (train.py:7): NCCL's timeout")
+    assert cause.text.endswith("raise --collective-timeout")
+
+
 def test_workers_that_time_out_in_other_process_groups_are_victims_too():
     other = {"answers": True, "collectives": (Collective(group="", number=90, name="broadcast", pending=True),)}
     text = timed_out(WAITS, other, {"answers": True}).text

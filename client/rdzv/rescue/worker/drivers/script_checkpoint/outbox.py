@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.api.publishing import flush
+from rdzv.compat.group_timeouts import OURS
 from rdzv.rescue.storage.places.folder import NO_PLACE, Folder, remove
 from rdzv.rescue.storage.recalling import record_of, seeker_of
 from rdzv.rescue.worker import job, launcher_link, messages
@@ -62,7 +63,7 @@ def _require_gloo(ranks: Exchange) -> None:
     """Raises Refused now, so that no later round fails in `deliver`."""
     problem = ""
     try:
-        group = dist.new_group(timeout=CONNECT, backend="gloo")
+        group = dist.new_group(timeout=CONNECT, backend="gloo", group_desc=OURS)
     except RuntimeError as error:
         problem = reason(error)
     if problem := next(filter(None, ranks.values(problem)), ""):
@@ -173,5 +174,7 @@ class _Delivery:
         return rows
 
     def _group(self, ranks: list[int]) -> object:
-        self._groups.callback(dist.destroy_process_group, group := dist.new_group(ranks, LIMIT, "gloo"))
+        self._groups.callback(
+            dist.destroy_process_group, group := dist.new_group(ranks, LIMIT, "gloo", group_desc=OURS)
+        )
         return group
