@@ -13,6 +13,9 @@ from rdzv.net.channels import RESOLVER
 from rdzv.net.credentials import certificate_warnings
 from rdzv.operator.command_line import parse
 from rdzv.operator.failures import CtlError, ExitCode
+from rdzv.operator.safe_text import paragraph
+
+OF_THE_PAST = ("cordon", "jobs", "why", "status", "events", "logs", "store")  # these show what a daemon has stored
 
 
 def main() -> int:
@@ -55,6 +58,8 @@ def _run(options: Any) -> int:
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE
     finally:
+        if client.missing_state and options.command in OF_THE_PAST:
+            sys.stderr.write(f"rdzvctl: warning: {paragraph(client.missing_state)}\n")
         client.close()
 
 

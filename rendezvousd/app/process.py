@@ -55,7 +55,7 @@ from rendezvousd.rpc.profiles import ProfileCalls
 from rendezvousd.rpc.reflection import add_reflection
 from rendezvousd.rpc.server import handlers, server_options
 from rendezvousd.rpc.store import StoreService
-from rendezvousd.rpc.tls import page_context, server_credentials
+from rendezvousd.rpc.tls import ServerCertificate
 from rendezvousd.rpc.tokens import Tokens, owner
 
 if TYPE_CHECKING:
@@ -138,9 +138,9 @@ async def running(
     )
     health.add_to(server)
     add_reflection(server)
-    credentials = server_credentials(config.tls_cert, config.tls_key, config.tls_client_ca)
+    tls = ServerCertificate(config.tls_cert, config.tls_key, config.tls_client_ca) if config.tls_cert else None
     forwarding = contextlib.AsyncExitStack()
-    addresses = await _open_ports(server, config, credentials, leader_gate, connections, forwarding)
+    addresses = await _open_ports(server, config, tls and tls.credentials(), leader_gate, connections, forwarding)
     if callers is not None:
         callers.listens_at(addresses)
     leads = serves.set if config.backend == "local" else partial(_print_state, "serves", config, addresses)
@@ -150,7 +150,9 @@ async def running(
     await server.start()
     try:
         async with (
-            _serving_http(config, leader_gate, metrics, tokens if callers is None else callers.for_another_server()),
+            _serving_http(
+                config, leader_gate, metrics, tokens if callers is None else callers.for_another_server(), tls
+            ),
             logging_events(config.event_log, leader_gate),
             sending_events(config.on_event, leader_gate),
             tracing(os.environ, leader_gate),
@@ -160,8 +162,8 @@ async def running(
                 group.create_task(serve_terms(config, services, advertised(config, addresses))),
                 group.create_task(keep_collector_away(streams)),
             ]
-            if permissions is not None:
-                tasks.append(group.create_task(permissions.end_refused_calls()))
+            loops = tls and tls.follow(), permissions and permissions.end_refused_calls()
+            tasks += [group.create_task(loop) for loop in loops if loop is not None]
             if config.control_fd is not None:
                 needed = group.create_task(no_longer_needed(config.control_fd, leader_gate, streams))
                 needed.add_done_callback(lambda _: not_needed())
@@ -197,7 +199,7 @@ def _tokens(config: Config) -> Tokens | None:
         raise ConfigError(f"--token-file={config.token_file}: {error.strerror}") from None
     except ValueError as error:
         raise ConfigError(f"--token-file={config.token_file}: {error}") from None
-    if tokens.names_certificates and not config.tls_client_ca:
+    if tokens.needs_client_ca and not config.tls_client_ca:
         raise ConfigError(f"--token-file={config.token_file} names certificates of clients: add --tls-client-ca")
     return tokens
 
@@ -237,7 +239,11 @@ def _metrics(config: Config, leader_gate: LeaderGate, streams: RendezvousStreams
 
 @contextlib.asynccontextmanager
 async def _serving_http(
-    config: Config, leader_gate: LeaderGate, metrics: Metrics | None, guard: Tokens | Callers | None
+    config: Config,
+    leader_gate: LeaderGate,
+    metrics: Metrics | None,
+    guard: Tokens | Callers | None,
+    certificate: ServerCertificate | None,
 ) -> AsyncIterator[None]:
     """Serve the page, metrics and health checks in this scope, if they are wanted. Raises ConfigError."""
     if config.http is None or metrics is None:
@@ -245,7 +251,7 @@ async def _serving_http(
         return
     from rendezvousd.http.server import serving
 
-    tls = page_context(config.tls_cert, config.tls_key) if config.tls_cert and not config.is_pinned else None
+    tls = None if certificate is None or config.is_pinned else certificate.page_context()
     measuring = asyncio.create_task(metrics.measure_lag())
     try:
         async with serving(config.http, leader_gate, metrics, guard, tls) as address:

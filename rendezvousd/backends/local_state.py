@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from rendezvousd.backends.folder import FolderStores
 from rendezvousd.backends.folder_files import Lane
-from rendezvousd.backends.local_file import LocalFile
+from rendezvousd.backends.local_file import LocalFile, Unreadable
 from rendezvousd.backends.tables import Changes, TableSet, merge
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
@@ -47,6 +47,11 @@ class LocalTables(TableSet):
     @property
     def folder(self) -> str:
         return self._file.folder
+
+    @property
+    def missing(self) -> str:
+        """Why the tables may lack what an earlier daemon has stored. Empty: they have all of it."""
+        return self._file.missing if self.was_read.is_set() else self.trouble
 
     async def read(self, table: str) -> dict[str, bytes]:
         return dict(self._tables.get(table, {}))
@@ -87,25 +92,34 @@ class LocalTables(TableSet):
             batch: Changes = {}
             try:
                 if not self._is_open:
-                    self._adopt(await self._run(self._file.open))
+                    self._adopt(await self._run(partial(self._file.open, is_known=self.was_read.is_set())))
                 batch, self._pending = self._pending, {}
                 whole = {table: dict(records) for table, records in batch.items()}
                 merge(whole, changes)
                 await self._run(partial(self._file.commit, whole))
             except OSError as error:
                 merge(batch, self._pending)
+                # The file may have the changes although it has failed.
+                for table, records in changes.items() if self._is_open else ():
+                    merge(batch, {table: {name: self._tables.get(table, {}).get(name) for name in records}})
                 self._pending, self._is_open = batch, False
                 self._changed.set()
-                self._report(f"the state folder {self.folder} cannot be written: {error.strerror or error}")
+                verb = "read" if isinstance(error, Unreadable) and not self.was_read.is_set() else "written"
+                self._report(f"the state folder {self.folder} cannot be {verb}: {error.strerror or error}")
                 return self.trouble
             self._apply(changes)
             self._report("")
             return ""
 
-    def _adopt(self, stored: Changes) -> None:
-        """Note the content of the file. After the first time, memory is right: the file may have been removed, or may
-        have a change that was reported as failed."""
+    def _adopt(self, stored: Changes | None) -> None:
+        """Note the content of the file. After the first time, memory is right: the file may have been removed or
+        replaced. None: it is the same file, so the pending changes suffice."""
+        self._is_open = True
+        if stored is None:
+            return
         if not self.was_read.is_set():
+            if self._file.missing:
+                log.warning("%s", self._file.missing)
             self._apply(stored)
             self._apply(self._pending)
             self.was_read.set()
@@ -114,7 +128,6 @@ class LocalTables(TableSet):
             old, new = stored.get(table, {}), self._tables.get(table, {})
             if changes := {name: new.get(name) for name in old.keys() | new.keys() if old.get(name) != new.get(name)}:
                 self._pending[table] = changes
-        self._is_open = True
 
     async def _run(self, call: Callable[[], T]) -> T:
         hanging = asyncio.get_running_loop().call_later(HANG_S, self._note_hang)

@@ -63,7 +63,9 @@ cgroups.py        the cgroups of this process
 memory.py         the memory that is left
 memory_file.py    files in memory
 text_files.py     reads small files
+rereading.py      reads them again, outside the event loop
 whole_files.py    writes a file atomically
+file_locks.py     locks a file
 clock.py          the clock for leases
 
 Python:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 CHARS_MAX = 16 << 20  # room for 100,000 tokens; a wrong path may name a device without an end
 NOT_UTF_8 = "expected text in UTF-8: save the file as UTF-8"
+NOT_PEM = "expected PEM, and this is DER: convert it with `openssl x509 -inform DER`, or `openssl pkey` for a key"
+DER = (b"\x30\x81", b"\x30\x82")  # how a certificate or a key begins
 
 
 def read_text(path: str) -> str:
@@ -15,8 +17,8 @@ def read_text(path: str) -> str:
     try:
         with open(path, encoding="utf-8-sig") as file:
             text = file.read(CHARS_MAX + 1)
-    except UnicodeDecodeError:
-        raise OSError(errno.EILSEQ, NOT_UTF_8, path) from None
+    except UnicodeDecodeError as error:
+        raise OSError(errno.EILSEQ, NOT_PEM if error.object.startswith(DER) else NOT_UTF_8, path) from None
     if len(text) > CHARS_MAX:
         raise OSError(errno.EFBIG, f"expected a text file of at most {CHARS_MAX >> 20} MiB", path)
     # In joined files, a later mark would hide a certificate from gRPC, or the # before a revoked token.

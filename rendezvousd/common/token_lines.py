@@ -1,8 +1,9 @@
 """The lines of a token file. Daemons and clients read them in the same way.
 
-A file has one token on each line, `name:roles:jobs:secret`. Roles are node, operator and reader, separated by commas.
-`jobs` is a pattern for run ids, as in a shell. In place of a secret, a line may name client certificates: by a pattern
-for their URI, such as spiffe://example.org/trainers/*, or by their common name, cn=NAME.
+A file has one token on each line, `name:roles:jobs:secret`. Blanks around a field do not count. Roles are node,
+operator and reader, separated by commas. `jobs` is one pattern for run ids, as in a shell. In place of a secret, a line
+may name client certificates: by a pattern for their URI, such as spiffe://example.org/trainers/*, or by their common
+name, cn=NAME.
 
 The daemon of a single job also accepts a file with the secret alone, which has all roles for this job.
 
@@ -24,7 +25,10 @@ URI, COMMON_NAME = "://", "cn="  # what a line has that names certificates
 
 _HEADER = re.compile(r"^# rendezvousd tokens, version (\d+)\s*$", re.MULTILINE)
 _DIGEST = re.compile(r"_tls_([0-9a-f]{64})$")
-_BEFORE_SECRET = re.compile(r"[^:]+:(?:node|operator|reader|,)+:[^:]+:")  # a name or a pattern may contain a #
+_BEFORE_SECRET = re.compile(r"[^:]+:(?:node|operator|reader|,|\s)+:[^:]+:")  # a name or a pattern may contain a #
+
+_SET = re.compile(r"\[[^]]+\]")  # of characters, in a pattern
+_SEVERAL = re.compile(r"""[,;|]|\*\s|\s\*|^["']|^\s+$""")  # a list of patterns, one in quotes, or none
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +38,7 @@ class Token:
     jobs: str
     secret: str = ""
     certificate: str = ""  # pattern for a URI, or cn=NAME; then there is no secret
+    blanks: str = ""  # before the last field
 
 
 def digest_in(secret: str) -> str:
@@ -72,11 +77,15 @@ def with_header(lines: list[str]) -> list[str]:
 
 def fields_of(line: str) -> list[str]:
     """Return the fields of a line without its comment: none, a secret alone, or name, roles, jobs and secret."""
+    return [field.strip() or field for field in _as_written(line)]
+
+
+def _as_written(line: str) -> list[str]:
     line = line.strip()
     if not line or line.startswith("#"):
         return []
     at = found.end() if (found := _BEFORE_SECRET.match(line)) else 0
-    comment = r"\s#(?:\s|$)" if line.startswith(COMMON_NAME, at) else r"\s#"  # "cn=Team #1" is a name
+    comment = r"\s#(?:\s|$)" if line[at:].lstrip().startswith(COMMON_NAME) else r"\s#"  # "cn=Team #1" is a name
     return (line[:at] + re.split(comment, line[at:])[0].rstrip()).split(":", 3)
 
 
@@ -98,12 +107,43 @@ def parse(text: str, *, one_job: bool = False) -> tuple[Token, ...]:
         if len(fields) != 4 or not all(fields) or (":" in fields[-1] and not names_certificates(fields[-1])):
             raise ValueError(f"line {number}: expected name:roles:jobs:secret")
         name, roles, jobs, secret = fields
-        if unknown := set(roles.split(",")) - set(ROLES):
+        named = frozenset(role.strip() for role in roles.split(","))
+        if unknown := named - set(ROLES):
             raise ValueError(f"line {number}: role {min(unknown)}: expected {', '.join(ROLES)}, separated by commas")
+        blanks = _as_written(line)[-1].removesuffix(secret)
         if names_certificates(secret):
-            found.append(Token(name, frozenset(roles.split(",")), jobs, certificate=secret))
+            found.append(Token(name, named, jobs, certificate=secret, blanks=blanks))
             continue
-        if len(secret) < SECRET_MIN:
+        if len(blanks + secret) < SECRET_MIN:
             raise ValueError(f"line {number}: the secret is too short: expected at least {SECRET_MIN} characters")
-        found.append(Token(name, frozenset(roles.split(",")), jobs, secret))
+        found.append(Token(name, named, jobs, secret, blanks=blanks))
     return tuple(found)
+
+
+def pattern_problem(jobs: str) -> str:
+    """Return why a pattern does not open the jobs that its author means. Empty: it does."""
+    if not _SEVERAL.search(_SET.sub("x", jobs)):
+        return ""
+    return f"{jobs!r} is read as one pattern, with each of its characters: give each pattern its own token"
+
+
+def useless_lines(text: str) -> list[str]:
+    """Return a warning for each line of a valid file that can open no job. None has a secret in its text."""
+    problems: dict[int, str] = {}
+    used: dict[str, int] = {}  # the line that counts, by its last field
+    for number, fields in enumerate(map(fields_of, text.splitlines()), 1):
+        if len(fields) != 4:
+            continue
+        _, _, jobs, secret = fields
+        if problem := pattern_problem(jobs):
+            problems[number] = problem
+        if names_certificates(secret):
+            if used.setdefault(secret, number) != number:
+                problems[number] = f"line {used[secret]} names the same certificates, and the first one counts"
+            continue
+        if not (secret.isascii() and secret.isprintable()):
+            problems[number] = "clients send only secrets of printable ASCII characters"
+        if secret in used:
+            problems[used[secret]] = f"line {number} has the same secret, and the last one counts"
+        used[secret] = number
+    return [f"line {number} opens no job: {problem}" for number, problem in sorted(problems.items())]

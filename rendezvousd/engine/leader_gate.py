@@ -26,6 +26,7 @@ class LeaderGate:
         self._why = "this daemon is starting"
         self._leader: Callable[[], str] = lambda: ""
         self._trouble: Callable[[], str] = lambda: ""
+        self.missing_state: Callable[[], str] = lambda: ""  # as in DaemonView
         # called with each engine that begins or stops to serve
         self.on_open: list[Callable[[Engine], None]] = []
         self.on_close: list[Callable[[Engine], None]] = []

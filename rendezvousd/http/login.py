@@ -33,7 +33,7 @@ def protected(tokens: Tokens) -> Middleware:
             return await handler(request)
         scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
         given = secret if scheme.lower() == "bearer" else request.cookies.get(COOKIE, "")
-        grant = _find(tokens, given)
+        grant = await _find(tokens, given)
         if grant is None:
             if request.path == "/":
                 raise web.HTTPSeeOther("/login")
@@ -48,8 +48,10 @@ def protected(tokens: Tokens) -> Middleware:
     return check
 
 
-def _find(tokens: Tokens, given: str) -> Grant | None:
+async def _find(tokens: Tokens, given: str) -> Grant | None:
     """Return what the holder of a token may do, if it may see jobs."""
+    if given and tokens.find(given) is None:
+        await tokens.update()
     grant = tokens.find(given) if given else None
     return grant if grant is not None and grant.roles & SEES else None
 
@@ -70,16 +72,16 @@ def routes(tokens: Tokens) -> list[web.RouteDef]:
     async def form(request: web.Request) -> web.StreamResponse:
         """An address may have the token of a reader. Others stay out of the history of a browser."""
         if given := request.query.get("token", ""):
-            grant = _find(tokens, given)
+            grant = await _find(tokens, given)
             if grant is not None and grant.roles == {"reader"}:
                 return admit(request, given)
             return refuse(INVALID if grant is None else NOT_IN_ADDRESS)
         cookie = request.cookies.get(COOKIE, "")
-        return refuse(REVOKED) if cookie and _find(tokens, cookie) is None else web.FileResponse(FORM)
+        return refuse(REVOKED) if cookie and await _find(tokens, cookie) is None else web.FileResponse(FORM)
 
     async def log_in(request: web.Request) -> web.StreamResponse:
         given = str((await request.post()).get("token", "")).strip()
-        return refuse(INVALID) if _find(tokens, given) is None else admit(request, given)
+        return refuse(INVALID) if await _find(tokens, given) is None else admit(request, given)
 
     async def log_out(_: web.Request) -> web.StreamResponse:
         reply = web.HTTPSeeOther("/login")

@@ -37,6 +37,7 @@ from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 STATIC = Path(__file__).with_name("static")
+STATIC_NAMES = frozenset(path.name for path in STATIC.iterdir())
 # How long a state is used for all pages: the least time, and more for each node, which costs about 30 us each time. If
 # the job itself has not changed, only the times of its last reports are old then.
 FRESH_S, FRESH_NODE_S, UNCHANGED_NODE_S = 0.5, 0.0004, 0.0015
@@ -168,7 +169,7 @@ class Pages:
 
     async def static(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
-        if name not in {path.name for path in STATIC.iterdir()}:
+        if name not in STATIC_NAMES:
             raise web.HTTPNotFound
         return web.FileResponse(STATIC / name)
 
@@ -261,7 +262,8 @@ class Pages:
             ended = shown.summaries(self._accounts_of(pattern)[:LISTED_MAX], caller)
             rows = [shown.job(view, _events_of(engine, view) if view.alerts else ()) for view in jobs]
             count = sum(view.phase != pb.JOB_PHASE_UNSPECIFIED for view in jobs)
-            daemon = "; ".join(filter(None, (f"serves {count} job{'s' * (count != 1)}", self._leader_gate.trouble)))
+            trouble = self._leader_gate.trouble or self._leader_gate.missing_state()
+            daemon = "; ".join(filter(None, (f"serves {count} job{'s' * (count != 1)}", trouble)))
             return shown.encode({"jobs": rows, "ended": ended, "daemon": daemon})
         job_entry = engine.job_entry(run_id)
         view = await self._views.job_for(caller, job_entry)

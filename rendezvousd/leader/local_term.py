@@ -57,6 +57,7 @@ class LocalTerm:
         self._engine.cordons = Cordons(self.stores, LocalStores(self._tables, "formats"))
         self._engine.history.on_event.append(self._note)
         self._leader_gate.share("", lambda: "", lambda: self._tables.trouble)
+        self._leader_gate.missing_state = lambda: self._tables.missing
         loops = self._keep(), self._tables.write_for_ever(), self._marks.write_for_ever()
         tasks = [asyncio.create_task(loop) for loop in loops]
         try:

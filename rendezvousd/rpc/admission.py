@@ -140,7 +140,7 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Return the scope in which a call runs, or refuse it."""
         token, refusal = "", None
         if self._permissions is not None:
-            token, refusal = self._permissions.look(method, context)
+            token, refusal = await self._permissions.look(method, context)
         if refusal is not None:
             self._record_node(method, *refusal, context)
             await self._refuse(context, *refusal)

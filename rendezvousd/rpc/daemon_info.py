@@ -35,6 +35,7 @@ class DaemonInfoService:
             run_id=self._hosting.run_id,
             hosted_by=self._hosting.node,
             trouble=leader_gate.trouble,
+            missing_state=leader_gate.missing_state(),
             refused_nodes=self._refused.views(),
         )
         if leader_gate.leads:

@@ -6,12 +6,12 @@ import asyncio
 import heapq
 import logging
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
+from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning, NotStored
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import NodeUid
@@ -40,6 +40,7 @@ ChangeRequest: TypeAlias = (
 WATCHERS_MAX = 64
 # Changes within this time are sent as one view.
 WATCH_WINDOW_S = 0.1
+TROUBLE_LOOK_S = 1.0  # while a cordon is written
 REASON_SHOWN_MAX = 256  # bytes of a reason in the log
 # Names in a refusal, and the longest of them in bytes.
 NAMES_SHOWN_MAX, NAME_SHOWN_MAX = 5, 80
@@ -51,6 +52,7 @@ class OperatorService:
     def __init__(self, leader_gate: LeaderGate) -> None:
         self._leader_gate = leader_gate
         self._views: Views | None = None
+        self._changes: set[asyncio.Task[None]] = set()
 
     async def leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveReply:
         async with refusals(context):
@@ -140,17 +142,20 @@ class OperatorService:
             engine = self._leader_gate.engine
             if len(request.host.encode()) > engine.limits.name_bytes:
                 raise BadRequest(f"host: expected at most {engine.limits.name_bytes} bytes")
-            if request.host and request.lift:
-                log.info("%s lifts the cordon of host %s", real_peer(context.peer()), request.host)
-                await engine.cordons.lift(request.host)
-                engine.cordons.note_lift(request.host, engine.now())
-            elif request.host:
-                reason = _reason(engine, request.reason)
-                log.info("%s cordons host %s: %s", real_peer(context.peer()), request.host, reason)
-                who = _caller(context)
-                await engine.cordons.add(request.host, f"{reason}, by {who}" if reason else f"by {who}")
+            if request.host:
+                await self._stored(_change_cordon(engine, request, real_peer(context.peer()), _caller(context)))
             lifted_ms = {host: int((engine.now() - at) * 1000) for host, at in engine.cordons.lifted_at.items()}
             return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.is_durable, lifted_ms=lifted_ms)
+
+    async def _stored(self, change: Coroutine[None, None, None]) -> None:
+        """Wait for a change, unless the state folder hangs. It cannot be taken back, so it then goes on alone."""
+        task = asyncio.create_task(change)
+        self._changes.add(task)
+        task.add_done_callback(self._changes.discard)
+        while not (await asyncio.wait([task], timeout=TROUBLE_LOOK_S))[0]:
+            if self._leader_gate.engine.shared is None and (trouble := self._leader_gate.trouble):
+                raise NotStored(f"{trouble}. The change takes effect only if this write still succeeds")
+        task.result()
 
     async def get_stacks(self, request: pb.GetStacksRequest, context: Context) -> pb.GetStacksReply:
         async with refusals(context):
@@ -212,6 +217,17 @@ class OperatorService:
         if self._views is None or self._views.engine is not engine:
             self._views = Views(engine)
         return self._views
+
+
+async def _change_cordon(engine: Engine, request: pb.CordonRequest, peer: str, who: str) -> None:
+    if request.lift:
+        await engine.cordons.lift(request.host)
+        engine.cordons.note_lift(request.host, engine.now())
+        log.info("%s lifts the cordon of host %s", peer, request.host)
+    else:
+        reason = _reason(engine, request.reason)
+        await engine.cordons.add(request.host, f"{reason}, by {who}" if reason else f"by {who}")
+        log.info("%s cordons host %s: %s", peer, request.host, reason)
 
 
 def _caller(context: Context) -> str:

@@ -19,7 +19,7 @@ from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.local_clients import is_direct_client
 from rendezvousd.rpc.shared_port import peer_host, peer_port
 from rendezvousd.rpc.status import Context
-from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
+from rendezvousd.rpc.tokens import Grant, Tokens
 
 Denial: TypeAlias = tuple[grpc.StatusCode, str]
 
@@ -66,6 +66,11 @@ class _OpenCall:
     def token_name(self) -> str:
         grant = self._grant()
         return "" if grant is None else grant.token.name
+
+    @property
+    def may_be_new(self) -> bool:
+        """Return whether a change of the token file could admit this caller."""
+        return bool(self._secret or self._certificate)
 
     def _unknown(self) -> str:
         if self._secret:
@@ -135,18 +140,20 @@ def needed(method: str) -> frozenset[str]:
 
 class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """Refuses calls without a valid token or certificate, and calls for other jobs than those of the token. A call
-    that is open when its token is removed ends within LOOK_S."""
+    that is open when its token is removed ends at the next look at the file."""
 
     def __init__(self, tokens: Tokens) -> None:
         self._tokens = tokens
         self._open: set[_OpenCall] = set()
 
-    def look(self, method: str, context: Context) -> tuple[str, Denial | None]:
+    async def look(self, method: str, context: Context) -> tuple[str, Denial | None]:
         """Return the name of the caller's token, and why it may not call this method. The request is not known yet."""
         roles = needed(method)
         if not roles:
             return "", None
         call = _OpenCall(self._tokens, roles, context)
+        if call.may_be_new and call.check():
+            await self._tokens.update()
         return call.token_name, call.check()
 
     async def intercept_service(
@@ -160,14 +167,16 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def end_refused_calls(self) -> None:
         """End open calls that the tokens no longer allow, until cancelled."""
         version = self._tokens.version
-        while True:
-            await asyncio.sleep(LOOK_S)
-            self._tokens.refresh()
+
+        def check_calls() -> None:
+            nonlocal version
             if version != self._tokens.version:
                 version = self._tokens.version
                 for call in list(self._open):
                     if refusal := call.check():
                         call.end(refusal)
+
+        await self._tokens.follow(check_calls)
 
     def _checked(self, handler: Any, method: str) -> Any:
         """Return the handler with a check of who calls."""

@@ -10,9 +10,10 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
+from rendezvousd.common.rereading import LOOK_S, Rereader
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_lines import (
     COMMON_NAME,
@@ -22,13 +23,13 @@ from rendezvousd.common.token_lines import (
     has_header,
     key_id,
     parse,
+    useless_lines,
     with_digest,
     worker_proof,
 )
 
 log = logging.getLogger("rendezvousd.tokens")
 
-LOOK_S = 1.0  # how often the file is checked for changes
 KNOWN_MAX = 4096  # tokens whose result is remembered
 
 
@@ -62,7 +63,7 @@ def owner(name: str, secret: str) -> Token:
 
 
 class Tokens:
-    """All valid tokens. The file is read again when it changes."""
+    """All valid tokens, in memory. `update` and `follow` read the file again, in a thread."""
 
     def __init__(
         self,
@@ -77,7 +78,7 @@ class Tokens:
         self._path, self._more, self._one_job, self._check = path, tuple(more), one_job, check
         self._stamp: tuple[int, int, int] | None = None
         self._problem = ""  # why the file cannot be used now
-        self._looked_at = 0.0
+        self._rereader = Rereader(self.refresh)
         self._empty_at: float | None = None  # since when the file has no content
         self._known: dict[str, Grant | None] = {}
         self._tokens: tuple[Token, ...] = self._more
@@ -90,6 +91,11 @@ class Tokens:
         """Return whether a line names client certificates."""
         return any(token.certificate for token in self._tokens)
 
+    @property
+    def needs_client_ca(self) -> bool:
+        """Return whether the file is wrong without one. Release 0.13 took `cn=` after a blank for a secret."""
+        return any(token.certificate and not token.blanks for token in self._tokens)
+
     def __bool__(self) -> bool:
         """Tokens are required, also when all are revoked."""
         return True
@@ -99,12 +105,12 @@ class Tokens:
 
     def find(self, given: str) -> Grant | None:
         """Return what the holder of this token may do. None: the token is not valid."""
-        if time.monotonic() >= self._looked_at + LOOK_S:
-            self.refresh()
-        if (found := self._look_up(given)) is None and self._stamp is not None:
-            self.refresh()  # it may be a new token
-            found = self._look_up(given)
-        return found
+        known = self._known  # a thread may replace it meanwhile, and a revoked token must not get into the new one
+        if given not in known:
+            if len(known) >= KNOWN_MAX:
+                known.clear()
+            known[given] = self._search(given)
+        return known[given]
 
     def find_certificate(self, uris: Iterable[str], common_name: str) -> Grant | None:
         """Return what the holder of a client certificate may do, by the first line that names it."""
@@ -114,29 +120,27 @@ class Tokens:
                 return Grant(token, token.roles)
         return None
 
-    def refresh(self) -> None:
-        """Read the file again if it has changed."""
+    async def update(self) -> None:
+        """Read the file again if it has changed, so that a new token is valid at once. Waits only for a sound disk."""
         if self._path:
-            self._looked_at = time.monotonic()
-            self._reread()
+            await self._rereader.update()
+
+    async def follow(self, then: Callable[[], None]) -> None:
+        """Update the tokens until cancelled, and call `then` each time."""
+        if self._path:
+            await self._rereader.follow(self._path, then)
 
     def reread(self) -> None:
-        """Read the file again."""
+        """Let the next look read the file, even if it seems unchanged."""
         self._stamp = None
-        self.refresh()
-
-    def _look_up(self, given: str) -> Grant | None:
-        if given not in self._known:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            self._known[given] = self._search(given)
-        return self._known[given]
 
     def _search(self, given: str) -> Grant | None:
         found = None
         role, _, rest = with_digest(given, "").partition(".")
         named, _, proof = rest.partition(".")
-        for token in self._tokens:  # all of them, so that the time does not depend on the token
+        # A client of 0.13 that has a copy of the file takes the blanks for a part of the secret.
+        padded = (replace(token, secret=token.blanks + token.secret) for token in self._tokens if token.blanks)
+        for token in (*self._tokens, *padded):  # all of them, so that the time does not depend on the token
             if token.certificate:
                 continue
             if hmac.compare_digest(token.secret.encode(), given.encode()):
@@ -147,7 +151,8 @@ class Tokens:
                 found = Grant(token, frozenset({WORKER}), proof)
         return found
 
-    def _reread(self) -> None:
+    def refresh(self) -> None:
+        """Read the file again if it has changed. Blocks."""
         try:
             if self._stamp != _stamp(self._path):
                 self._read()
@@ -170,6 +175,8 @@ class Tokens:
             log.warning("%s has no token: all clients are refused", self._path)
         elif self.version:
             log.info("read %d tokens from %s", len(tokens), self._path)
+        for line in useless_lines(text):
+            log.warning("%s: %s", self._path, line)
         if warning := self._check(tokens):
             log.warning("%s", warning)
         self._tokens, self._stamp, self._known, self._problem = (*tokens, *self._more), stamp, {}, ""

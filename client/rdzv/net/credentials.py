@@ -1,8 +1,8 @@
 """How a client proves who it is, and how it knows the daemon: a token, and certificates for TLS.
 
 The settings are environment variables, so that workers, helper processes and tools have them too. Files are read again
-for each connection, because they may be replaced while a job runs. gRPC is imported only where it is needed, because
-the process of torchrun must not have it.
+for each connection, because they may be replaced while a job runs. A launcher keeps their last content for the time
+in which they hang. gRPC is imported only where it is needed, because the process of torchrun must not have it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rdzv.compat.swallowed import suppress
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     import grpc
 
     from rdzv.net.channels import Options
+    from rendezvousd.common.rereading import Rereader
 
 TOKEN = "RENDEZVOUSD_TOKEN"  # a secret, or a worker's token
 TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file of a daemon
@@ -43,10 +45,26 @@ CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY
 
 _made_up: set[str] = set()  # by `use_own`
 _unchecked: dict[Endpoint, str] = {}  # certificates, from `finds_encryption`
+_rereaders: dict[tuple[str, ...], Rereader[Any]] | None = None  # by paths. None: each caller reads the files itself
 
 
 class CredentialsError(OSError):
     """A file with a token or a certificate cannot be used. The text is for users."""
+
+
+def outlast_hangs() -> None:
+    """Read files in threads from now on, and use their last content while they hang. This is for launchers."""
+    global _rereaders
+    _rereaders = _rereaders or {}
+
+
+def _latest(paths: tuple[str, ...], read: Callable[[], Any]) -> Any:
+    """Return the result of `read`, which reads these files. See `outlast_hangs`."""
+    if _rereaders is None:
+        return read()
+    from rendezvousd.common.rereading import Rereader  # workers need no asyncio
+
+    return _rereaders.setdefault(paths, Rereader(read)).value()
 
 
 def token(environ: Mapping[str, str] | None = None) -> str:
@@ -57,7 +75,7 @@ def token(environ: Mapping[str, str] | None = None) -> str:
     path = environ.get(TOKEN_FILE, "")
     if not path:
         return ""
-    text, source = _read(TOKEN_FILE, path).decode(), f"{TOKEN_FILE}={path}"
+    text, source = _latest((path,), partial(_read, TOKEN_FILE, path)).decode(), f"{TOKEN_FILE}={path}"
     try:
         has_header(text)
     except ValueError as error:
@@ -241,11 +259,10 @@ def tls(endpoints: Sequence[Endpoint], environ: Mapping[str, str] | None = None)
     import grpc
 
     environ = os.environ if environ is None else environ
+    secret = token(environ)  # this also renews it for `metadata` in an event loop
     if has_certificates(environ):
-        ssl_context(environ)  # gRPC only logs that a file cannot be used
-        files = [_read(name, environ[name]) if environ.get(name) else None for name in (CA, KEY, CERT)]
-        return grpc.ssl_channel_credentials(*files), ()
-    secret = token(environ)
+        paths = {name: environ.get(name, "") for name in (CA, KEY, CERT)}
+        return grpc.ssl_channel_credentials(*_latest(tuple(paths.values()), partial(_read_checked, paths))), ()
     if not digest_in(secret) and not is_unchecked(endpoints[0]):
         return None, ()
     from rdzv.net.pinning import pinned
@@ -278,6 +295,11 @@ def channel(endpoint: Endpoint, options: Options, environ: Mapping[str, str] | N
     if credentials is None:
         return grpc.insecure_channel(grpc_target(endpoint), options=options)
     return grpc.secure_channel(grpc_target(endpoint), credentials, options=(*options, *more))
+
+
+def _read_checked(paths: Mapping[str, str]) -> list[bytes | None]:
+    ssl_context(paths)  # gRPC only logs that a file cannot be used
+    return [_read(name, path) if path else None for name, path in paths.items()]
 
 
 def _read(name: str, path: str) -> bytes:

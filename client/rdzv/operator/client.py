@@ -155,6 +155,11 @@ class Client:
         assert view is not None
         return view
 
+    @property
+    def missing_state(self) -> str:
+        """Why the daemon that has answered may lack earlier cordons and ended jobs. Empty: it has them."""
+        return "" if self._leader is None or self._leader.view is None else self._leader.view.missing_state
+
     def look(self, *, everywhere: bool = False) -> list[Answer]:
         """Return the answers of all endpoints, and of the leader that one of them names. Returns at the first leader,
         if not `everywhere`."""

@@ -122,7 +122,7 @@ def cordon(client: Client, options: Namespace, printer: Printer) -> None:
     for host, why in sorted(reply.hosts.items()):
         printer.text(f"{host}: {why}")
     if not reply.hosts:
-        printer.text("No host is cordoned.")
+        printer.text("Earlier cordons are not known." if client.missing_state else "No host is cordoned.")
 
 
 def _has(nodes: list[Node], name: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import sys
 import time
 from argparse import Namespace
 from collections.abc import Iterator
@@ -17,7 +18,16 @@ from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_file import default_path, key_path, make_key, new_secret
-from rendezvousd.common.token_lines import ROLES, Token, digest_in, fields_of, names_certificates, parse, with_header
+from rendezvousd.common.token_lines import (
+    ROLES,
+    Token,
+    digest_in,
+    fields_of,
+    names_certificates,
+    parse,
+    pattern_problem,
+    with_header,
+)
 from rendezvousd.common.whole_files import write_whole
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
@@ -48,7 +58,7 @@ def _create(path: str, options: Namespace) -> str:
     """Add a token, and return its secret."""
     lines = _read(path, missing_is_empty=True)
     tokens = _tokens(path, lines)
-    if any(it.name == options.name for it in tokens):
+    if any(it.name == options.name.strip() for it in tokens):
         raise CtlError(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
     secret = new_secret(_digest(path, tokens))
     _write(path, with_header([*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"]))
@@ -139,6 +149,8 @@ def _check(options: Namespace) -> None:
     for value in (options.name, options.jobs):
         if not value or ":" in value or not value.isprintable() or value.startswith(("#", " ")):
             raise CtlError(ExitCode.USAGE, f"{value!r}: expected printable text without a colon")
+    if problem := pattern_problem(options.jobs):
+        sys.stderr.write(f"rdzvctl: warning: --jobs={problem}\n")
 
 
 def _name(line: str) -> str:

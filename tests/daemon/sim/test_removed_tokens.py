@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from rendezvousd.common import rereading
+from rendezvousd.common.threads import settle
 from rendezvousd.rpc.permissions import Permissions
 from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -56,8 +59,14 @@ async def watch(_request: Any, _context: Any) -> AsyncIterator[bytes]:
     ids=["removed", "other role", "other jobs", "still allowed"],
 )
 def test_a_call_ends_soon_after_its_token_no_longer_allows_it(
-    later: str, expected: tuple[str, str] | None, tmp_path: Path
+    later: str, expected: tuple[str, str] | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def at_once(call: Any, _name: str) -> Future[Any]:
+        """Simulated time does not wait for a thread."""
+        settle(result := Future[Any](), call)
+        return result
+
+    monkeypatch.setattr(rereading, "in_thread", at_once)
     file = tmp_path / "tokens"
     file.write_text(f"a:reader:*:{SECRET}\n")
 

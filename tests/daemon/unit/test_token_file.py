@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 from pathlib import Path
 
 import pytest
 
 from rdzv.net import credentials
-from rendezvousd.common.token_lines import parse
+from rendezvousd.common import rereading
+from rendezvousd.common.token_lines import parse, useless_lines
 from rendezvousd.config import load as config
 from rendezvousd.rpc.tokens import Tokens, owner
 
@@ -44,6 +47,7 @@ def test_a_new_token_is_valid_at_once(tmp_path: Path) -> None:
     new = "fedcba9876543210"
     assert tokens.find(new) is None
     file.write_text(f"a:node:*:{SECRET}\nb:node:*:{new}\n")
+    asyncio.run(tokens.update())
     assert tokens.find(new) is not None
 
 
@@ -117,7 +121,7 @@ def test_a_file_of_3_gb_is_refused_in_one_line_and_the_old_tokens_stay(tmp_path,
     tokens = Tokens(str(file))
     os.truncate(file, 3 << 30)
     limit = "expected a text file of at most 16 MiB"
-    assert tokens.find("an unknown secret") is None
+    tokens.refresh()
     assert limit in caplog.text
     assert tokens.find(SECRET) is not None
     with pytest.raises(credentials.CredentialsError, match=limit):
@@ -132,3 +136,55 @@ def test_a_certificate_that_cannot_be_read_is_refused_with_its_option(tmp_path, 
         file.truncate(3 << 30)
     with pytest.raises(config.ConfigError, match=f"--tls-cert=.*{reason}"):
         config.load([f"--tls-cert={tmp_path / name}", f"--tls-key={tmp_path / name}"], {})
+
+
+def test_blanks_around_a_field_do_not_count_and_a_file_of_0_13_loads(tmp_path):
+    short = "x" * 15
+    lines = [f"a : node , reader : exp #1-* : {SECRET}", f"b:node: : {short}", "c:node:*: cn=a long common name"]
+    (file := tmp_path / "tokens").write_text("\n".join(lines))
+    tokens = Tokens(str(file))
+    grant = tokens.find(credentials.token({credentials.TOKEN_FILE: str(file)}))
+    assert (grant.token.name, grant.roles, grant.token.jobs) == ("a", {"node", "reader"}, "exp #1-*")
+    assert [tokens.find(short).covers(run_id) for run_id in ("", "job")] == [False, False]
+    of_old_launcher = credentials.with_digest(f"worker.{credentials.key_id(' ' + SECRET)}.proof", "")
+    assert tokens.find(f" {SECRET}").token.name == tokens.find(of_old_launcher).token.name == "a"
+    assert (tokens.needs_client_ca, tokens.find_certificate((), "a long common name").token.name) == (False, "c")
+
+
+def test_each_line_that_opens_no_job_is_named_and_gains_none(tmp_path, caplog):
+    useless = ["exp-*,test-*", "exp-* test-*", "{exp,test}-*", '"exp-*"', " "]
+    lines = [f"t:node:{jobs}:{SECRET}{at}" for at, jobs in enumerate([*useless, "*", "my job", "exp[,-]*"])]
+    lines += [f"shadowed:node:a:{SECRET}", f"last:node:b:{SECRET}", "c:node:a:cn=x", "shadowed:node:b:cn=x"]
+    (file := tmp_path / "tokens").write_text("\n".join(lines))
+    tokens = Tokens(str(file))
+    assert [int(line.split()[1]) for line in useless_lines(file.read_text())] == [1, 2, 3, 4, 5, 9, 12]
+    assert (len(caplog.messages), SECRET in caplog.text) == (7, False)
+    assert not any(tokens.find(f"{SECRET}{at}").covers("exp-1") for at in range(len(useless)))
+
+
+def test_a_certificate_in_der_is_named(tmp_path):
+    (path := tmp_path / "cert").write_bytes(b"\x30\x82\x03\x0f\x30\x82\x01\xf7")
+    with pytest.raises(config.ConfigError, match="expected PEM, and this is DER"):
+        config.load([f"--tls-cert={path}", f"--tls-key={path}"], {})
+
+
+def test_the_last_value_serves_while_one_read_hangs(monkeypatch):
+    responds, reads = threading.Event(), []
+
+    def read():
+        reads.append(len(reads))
+        assert len(reads) == 1 or responds.wait(60)
+        return reads[-1]
+
+    async def in_loop():
+        await rereader.update()
+        return rereader.value()
+
+    rereader = rereading.Rereader(read)
+    with monkeypatch.context() as patch:
+        patch.setattr(rereading, "SLOW_S", 0.01)
+        assert [rereader.value(), rereader.value(), asyncio.run(in_loop()), rereader.value()] == [0] * 4
+    assert len(reads) <= 2
+    responds.set()
+    monkeypatch.setattr(rereading, "SLOW_S", 600)
+    assert rereader.value() == 2

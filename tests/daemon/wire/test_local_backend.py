@@ -1,6 +1,7 @@
 """What the default backend keeps through a restart of the daemon, and what it does without its folder."""
 
 import asyncio
+import fcntl
 import json
 import os
 import shutil
@@ -111,6 +112,7 @@ def test_without_its_state_a_daemon_runs_jobs_and_fails_only_writes(tmp_path, li
     if damage == "newer":
         sqlite3.connect(path).execute("PRAGMA user_version = 2").connection.close()
     before = path.read_bytes() if path.exists() else None
+    trouble = "cannot be written" if damage == "no folder" else "cannot be read"
 
     async def story(rdzvctl, make):
         await started(node := make("job", "a", "1", max_restarts=1))
@@ -119,14 +121,17 @@ def test_without_its_state_a_daemon_runs_jobs_and_fails_only_writes(tmp_path, li
         await node.assigned(2)
         for command in (("cordon", "gpu-1"), ("store", "job", "set", "key", "1")):
             ended = await rdzvctl(*command)
-            assert (ended.code, "cannot be written" in ended.error) == (1, True), ended
+            assert (ended.code, trouble in ended.error) == (1, True), ended
         assert (await rdzvctl("store", "job", "ls")).code == 0
+        cordons = await rdzvctl("cordon")
+        assert (cordons.out, trouble in cordons.error) == ("Earlier cordons are not known.\n", True)
         why = (await rdzvctl("why", "job")).out
-        assert ("job runs" in why, "cannot be written" in " ".join(why.split())) == (True, True)
+        assert ("job runs" in why, trouble in " ".join(why.split())) == (True, True)
 
     with daemon(tmp_path, listen=listen) as served:
         play(served, story)
         assert served.text().count("Jobs run and restart") == 1
+        assert "cordons host" not in served.text()
     assert before == (path.read_bytes() if path.exists() else None)
 
 
@@ -150,6 +155,71 @@ def test_a_failed_write_changes_nothing_and_a_removed_folder_is_written_again(tm
     file = local_file.LocalFile(str(folder))
     assert file.open() == {"store": {"a": b"1"}, "history": {"b": b"2"}}
     file.close()
+
+
+def test_a_daemon_with_an_empty_file_says_so(tmp_path, listen):
+    folder_of(listen).mkdir(parents=True)
+    (folder_of(listen) / local_file.NAME).touch()
+    with daemon(tmp_path, listen=listen) as served:
+        cordons = Rdzvctl(listen).run("cordon")
+        assert (cordons.out, "state.db was empty" in cordons.error) == ("Earlier cordons are not known.\n", True)
+        assert "state.db was empty" in served.text()
+        assert Rdzvctl(listen).run("cordon", "gpu-1").code == 0
+
+
+def test_a_new_folder_names_the_unused_one_of_another_host_name(tmp_path, monkeypatch):
+    def opened(host, port=1):
+        monkeypatch.setattr(local_file.socket, "gethostname", lambda: host)
+        file = local_file.LocalFile(f"{tmp_path}/{host}_{port}")
+        file.open()
+        file.commit({})
+        return file
+
+    old, neighbour = opened("old"), opened("neighbour")
+    old.close()
+    files = [neighbour, opened("new", port=2), opened("new")]
+    assert [file.missing for file in files[:2]] == ["", ""]
+    assert "beside the state of another host name: old_1. " in files[2].missing
+    for file in files:
+        file.close()
+
+
+def test_the_lock_of_the_file_alone_keeps_a_daemon_out(tmp_path):
+    """This is all that another host sees on NFS."""
+    (folder := tmp_path / "state").mkdir()
+    file = local_file.LocalFile(str(folder))
+    with (folder / local_file.LOCK).open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        file.open()
+    file.close()
+    assert file.folder == f"{folder}.2"
+
+
+def test_a_retry_does_not_read_the_file_and_undoes_a_write_that_was_reported_as_failed(tmp_path, monkeypatch):
+    commit, opened, results = local_file.LocalFile.commit, local_file.LocalFile.open, []
+
+    def fail_late(file, changes):
+        commit(file, changes)
+        raise OSError("disk I/O error")
+
+    def record_open(file, **options):
+        results.append(opened(file, **options))
+        return results[-1]
+
+    async def scene():
+        tables = LocalTables(str(tmp_path))
+        await tables.commit({"store": {"a": b"1"}})
+        with monkeypatch.context() as patch, pytest.raises(NotStored):  # noqa: PT012
+            patch.setattr(local_file.LocalFile, "commit", fail_late)
+            await tables.commit({"store": {"a": b"2", "b": b"2"}})
+        await tables.close()
+
+    monkeypatch.setattr(local_file.LocalFile, "open", record_open)
+    asyncio.run(scene())
+    file = local_file.LocalFile(str(tmp_path))
+    file.open()
+    file.close()
+    assert results == [{}, None, {"store": {"a": b"1"}}]
 
 
 async def add(node, listen, amount=1):
