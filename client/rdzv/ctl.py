@@ -50,11 +50,12 @@ def _run(options: Any) -> int:
         return command(options, Printer(options.format)) or ExitCode.DONE
     from rdzv.operator import finding, job_list
 
-    if options.command == "jobs" and (jobs := finding.jobs_of_notes(options)):
+    if options.command == "jobs" and (jobs := finding.own_jobs(options)):
         job_list.print_jobs(jobs, options, Printer(options.format))
         return ExitCode.DONE
-    found = finding.find(options)
-    client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")
+    if (client := finding.find_record(options)) is None:
+        found = finding.find(options)
+        client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE
     finally:

@@ -24,9 +24,11 @@ from rendezvousd.app.event_command import sending_events
 from rendezvousd.app.event_log import logging_events
 from rendezvousd.app.garbage import keep_collector_away
 from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
+from rendezvousd.app.recording import recording
 from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
 from rendezvousd.common import aio
+from rendezvousd.common.accounts import Accounts
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.extras import install_command
 from rendezvousd.common.token_file import state_folder
@@ -35,7 +37,6 @@ from rendezvousd.config.encryption import key_problem, plain_text_line
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError, is_local
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.store.kv import KvLimits
-from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.leader.leadership import WILDCARDS, Services, advertised, serve_terms
 from rendezvousd.rpc import shared_port
@@ -156,6 +157,7 @@ async def running(
             logging_events(config.event_log, leader_gate),
             sending_events(config.on_event, leader_gate),
             tracing(os.environ, leader_gate),
+            recording(config, leader_gate),
             aio.TaskGroup() as group,
         ):
             tasks = [

@@ -27,6 +27,11 @@ resumes.py        which failures a resume can cause
 risk.py           what a failure would cost now
 trainings.py      where the rescues of a job are
 
+Ended jobs:
+
+accounts.py       what is kept of them, and for how long
+job_records.py    those accounts in a user's state folder
+
 Texts:
 
 text.py           cuts and lists texts

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import string
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -130,6 +131,16 @@ def without_divided_secret(text: str, secrets: Sequence[str]) -> str:
     text = text[:-EXAMINED_MAX] + text[-EXAMINED_MAX:].rstrip(_OF_A_WORD)
     begun = (count for secret in secrets for count in range(1, len(secret) + 1) if text.endswith(secret[:count]))
     return text[: len(text) - max(begun, default=0)]
+
+
+def command_text(words: Sequence[str], secrets: Sequence[str]) -> str:
+    """Return a command line for people. A word ends where a secret begins, because a secret may have blanks."""
+    shown = []
+    for before, word in zip(("", *words), words, strict=False):
+        option = f" {before} " if re.fullmatch(r"-[\w.-]+", before) else ""
+        head, hidden, _ = without_secrets(option + word, secrets).removeprefix(option).partition(HIDDEN)
+        shown.append(head + hidden if hidden else shlex.quote(word))
+    return " ".join(shown)
 
 
 def without_secrets(value: Any, secrets: Sequence[str] = (), keep: Sequence[str] = ()) -> Any:

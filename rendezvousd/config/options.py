@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from rendezvousd.common.accounts import ACCOUNT_S
 from rendezvousd.common.addresses import format_endpoint, split_endpoint
 from rendezvousd.common.values import (
     COUNT_MAX,
@@ -24,7 +25,7 @@ from rendezvousd.common.values import (
 )
 from rendezvousd.core.hosting.served_job import Hosting
 from rendezvousd.core.membership.command import Command
-from rendezvousd.core.settings import ACCOUNT_S, Limits, Timing
+from rendezvousd.core.settings import Limits, Timing
 
 PREFIX = "RENDEZVOUSD_"
 DEFAULT_PORT = 29400  # known to users of torchrun
@@ -114,6 +115,7 @@ class Config:
     only_job: str = ""  # a run id; empty: all jobs
     hosted_by: str = ""  # the node whose launcher started this daemon
     host_command: Command | None = None  # of that node
+    host_script: str = ""  # what that node runs, for people
     named_job: bool = False  # its user has given the run id, so each node must give it
     share_port: bool = False  # with the bootstrap store of the running round
     control_fd: int | None = None  # a pipe: the first byte starts the daemon, and its end ends it
@@ -359,6 +361,7 @@ OPTIONS: tuple[Option, ...] = (
     Option(
         "host-command", "host_command", "JSON", "command and user of that node", _command, in_file=False, internal=True
     ),
+    Option("host-script", "host_script", "TEXT", "its script, for the job's record", str, in_file=False, internal=True),
     Option(
         "share-port",
         "share_port",

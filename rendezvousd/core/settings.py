@@ -8,9 +8,6 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-# How long the account of an ended job is kept, unless --ended-job-ttl is given.
-ACCOUNT_S = 7 * 86400.0
-
 
 class Timing(Struct, frozen=True, kw_only=True):
     """Durations in seconds, and counts that belong to them."""

@@ -16,6 +16,5 @@ successors.py   which nodes start the next daemon
 leader_gate.py  gives calls the engine while this daemon leads
 history.py      the recorded events and times of all jobs
 timeline.py     a job's step over time, for the page
-accounts.py     what remains readable of an ended job
 job_log.py      the lines that the daemon logs about jobs
 """

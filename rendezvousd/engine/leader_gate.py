@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
+from rendezvousd.common.accounts import Accounts
 from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import Event
-from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.actor import Engine
 
 # jobs that are not served and whose reasons are shown

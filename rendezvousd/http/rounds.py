@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.accounts import Account
 from rendezvousd.core.errors import NoSuchJob
 from rendezvousd.core.membership.cause import CauseKind
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.timeline import RoundRecord, Timeline
 
 NO_RECORD = "this daemon has no record of this round"

@@ -16,13 +16,13 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from rendezvousd.common import aio
+from rendezvousd.common.accounts import LISTED_MAX, Account
 from rendezvousd.common.explanations import not_yours
 from rendezvousd.common.hints import job_tag
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import Forbidden, NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.identity.users import Caller
 from rendezvousd.core.job import Job
-from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate

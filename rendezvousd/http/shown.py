@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.accounts import Account
 from rendezvousd.common.checkpoints import describe
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.redaction import without_secrets
@@ -19,7 +20,6 @@ from rendezvousd.core.identity.users import Caller
 from rendezvousd.core.job import Job
 from rendezvousd.core.status.goodput import Spent
 from rendezvousd.core.status.history import JobEventKind, break_heading
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.history import History, Recorded
 from rendezvousd.http import rounds
 from rendezvousd.rpc.own_jobs import summary_for

@@ -13,19 +13,17 @@ import logging
 import zlib
 from collections.abc import AsyncIterator, Awaitable
 
-import msgspec
 from msgspec.structs import replace
 
 from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
+from rendezvousd.common.accounts import VERSION, Account, Accounts, decode, encode
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.engine.accounts import Account, Accounts
 
 log = logging.getLogger(__name__)
 
-VERSION = "1"
 LOAD_S = 0.3  # that a term waits for the accounts; they may arrive later
 EXPIRY_S = 60.0  # between two looks for expired accounts, and two attempts after a fault
 END_S = 0.5  # for the last changes when a term ends
@@ -74,7 +72,7 @@ class KeptAccounts:
         for job_uid, records in (await self._stores.load_all()).items():
             try:
                 if VERSION in records:
-                    self._stored[job_uid] = msgspec.msgpack.decode(records[VERSION], type=Account)
+                    self._stored[job_uid] = decode(records[VERSION])
             except ValueError as error:
                 log.warning("the account of job %s cannot be read: %s", job_uid, error)
         self._accounts.restore(self._stored.values())
@@ -93,7 +91,7 @@ class KeptAccounts:
     def _encode(self, account: Account) -> bytes:
         """Return the record. If it is too large for one write, it lacks the tracebacks of the single rounds."""
         fits = account.size <= self._stores.bytes_max
-        return msgspec.msgpack.encode(account if fits else replace(account, causes=zlib.compress(b"{}")))
+        return encode(account if fits else replace(account, causes=zlib.compress(b"{}")))
 
 
 async def _attempt(write: Awaitable[None]) -> None:

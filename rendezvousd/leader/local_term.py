@@ -16,10 +16,10 @@ from rendezvousd.backends.folder import FolderBackend, FolderStores
 from rendezvousd.backends.live_marks import LiveMarks
 from rendezvousd.backends.local_state import LocalStores, LocalTables
 from rendezvousd.common import aio
+from rendezvousd.common.accounts import Account
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.core.status.history import JobEvent, JobEventKind
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import RECORDS, Cordons
 from rendezvousd.engine.history import Recorded

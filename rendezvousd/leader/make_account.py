@@ -5,9 +5,9 @@ from __future__ import annotations
 import zlib
 from typing import Any
 
+from rendezvousd.common.accounts import Account
 from rendezvousd.common.text import cut, headline
 from rendezvousd.core.job import Job
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.http import rounds, shown
 from rendezvousd.rpc.events import event_pb
@@ -17,9 +17,10 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 EXCEPTION_BYTES = 300  # in a list of jobs
 
 
-def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float = 0.0) -> Account:
-    """Return the account of a job. The last two arguments are for a job without an outcome."""
+def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float = 0.0, *, script: str = "") -> Account:
+    """Return the account of a job. `why_over` and `ended_unix_s` are for a job without an outcome."""
     view = last_view(engine, job)
+    view.script = script
     if job.ending is None:
         _mark_over(view, why_over)
         view.ended_unix_ms = int(ended_unix_s * 1000)

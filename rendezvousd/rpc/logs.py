@@ -24,6 +24,7 @@ from rendezvousd.rpc.join import JoinStream
 from rendezvousd.rpc.own_jobs import CALLER
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.accounts import kept_lines_pb
 
 REPLY_S = 3.0
 NODES_MAX = 64  # that one call asks
@@ -51,10 +52,10 @@ class LogCalls:
             if request.run_id not in engine.job_entries and (accounts := self._leader_gate.accounts.of(request.run_id)):
                 if not CALLER.get().owns(accounts[0].users):
                     raise Forbidden(not_yours(request.run_id))
-                return _kept(accounts[0].lines, request)
+                return kept_lines_pb(accounts[0].lines, request)
             job = engine.job_entry(request.run_id).job
             if job.ending is not None or not job.nodes:
-                kept = _kept(engine.history.last_words(job).lines, request)
+                kept = kept_lines_pb(engine.history.last_words(job).lines, request)
                 if kept.nodes and not request.after:
                     return kept
             nodes = _to_ask(job, request.rank if request.HasField("rank") else None)
@@ -149,13 +150,6 @@ async def _collect(engine: Engine, job: Job, number: int, asked: list[tuple[Node
     known = pb.GetLogsReply.FromString(engine.history.last_words(job).lines).nodes
     if kept.nodes and not (known and known[0].workers[0].round > number):
         engine.history.add_last_words(job, lines=kept.SerializeToString())
-
-
-def _kept(lines: bytes, request: pb.GetLogsRequest) -> pb.GetLogsReply:
-    """Return the part of the kept lines that a request asks for."""
-    nodes = () if request.after else pb.GetLogsReply.FromString(lines).nodes
-    wanted = (node for node in nodes if not request.HasField("rank") or node.workers[0].rank == request.rank)
-    return pb.GetLogsReply(nodes=wanted, is_kept=True)
 
 
 def _to_ask(job: Job, rank: int | None) -> list[Node]:

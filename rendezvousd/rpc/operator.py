@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-import zlib
 from collections.abc import AsyncIterator, Coroutine
 from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from rendezvousd.common.accounts import LISTED_MAX
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning, NotStored
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import NodeUid
 from rendezvousd.core.scaling import decisions
-from rendezvousd.engine.accounts import LISTED_MAX
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
@@ -29,6 +28,7 @@ from rendezvousd.rpc.startups import get_startups
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.accounts import summary_pb, whole_pb
 
 log = logging.getLogger(__name__)
 
@@ -184,11 +184,10 @@ class OperatorService:
         found = accounts.of(request.run_id) if request.run_id else accounts.latest(may_see)[request.skip :][:LISTED_MAX]
         for account in found:
             if request.run_id and CALLER.get().owns(account.users):
-                reply.accounts.add().ParseFromString(zlib.decompress(account.message))
+                reply.accounts.append(whole_pb(account))
                 await asyncio.sleep(0)
             else:
-                summary = summary_for(CALLER.get(), account)
-                reply.accounts.add(ended_unix_ms=int(account.ended_unix_s * 1000)).job.ParseFromString(summary)
+                reply.accounts.append(summary_pb(account, summary_for(CALLER.get(), account)))
         return reply
 
     async def watch_job(self, request: pb.GetJobRequest, context: Context) -> AsyncIterator[bytes]:

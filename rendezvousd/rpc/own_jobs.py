@@ -10,12 +10,12 @@ from typing import Any
 
 import grpc
 
+from rendezvousd.common.accounts import Account
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.common.explanations import About, not_yours
 from rendezvousd.core.errors import Forbidden, NotServed
 from rendezvousd.core.identity.users import NOBODY, TRUSTED, Caller
 from rendezvousd.core.job import Job
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.callers import Callers
 from rendezvousd.rpc.permissions import replaced

@@ -8,7 +8,6 @@ import msgspec
 
 from rendezvousd.backends import local_file
 from rendezvousd.core.persistence import records
-from rendezvousd.engine.accounts import Account
 from rendezvousd.leader import kept_accounts, kept_history, timeline_records
 
 FORMATS = {
@@ -21,7 +20,7 @@ FORMATS = {
         [timeline_records.State, timeline_records.Points, timeline_records.RoundRecord, timeline_records.LastWords],
         timeline_records.VERSION,
     ),
-    "account": ([Account], (int(kept_accounts.VERSION), 0)),
+    "account": ([kept_accounts.Account], (int(kept_accounts.VERSION), 0)),
 }
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rendezvousd.common.addresses import format_endpoint, split_endpoint
 
+ENDPOINT_VARIABLES = ("RENDEZVOUSD_ENDPOINT", "PET_RDZV_ENDPOINT")  # that rdzvctl reads
 DEFAULT_PORT = 29400  # of rendezvousd, and of torchrun's c10d backend
 
 

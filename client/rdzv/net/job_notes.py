@@ -34,6 +34,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     token: str = ""  # of such a daemon, if it was made up for the job. It opens no other one
     hosts: tuple[str, ...] = ()  # the first nodes of `rdzvrun --hosts`, in the note of its command
     is_guess: bool = False  # the user has not named the endpoint
+    script: str = ""  # with its arguments, without secrets
     is_here: bool = False  # the reader sets it: the launcher has the same working directory
 
 

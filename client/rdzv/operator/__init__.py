@@ -7,6 +7,7 @@ failures.py      exit codes
 records.py       what is shown, as values with a JSON schema
 show.py          commands that show jobs, nodes and daemons
 accounts.py      reads what a daemon keeps of ended jobs
+recorded.py      reads the records of jobs that have hosted their own daemon
 follow.py        commands that wait for changes
 logs.py          `rdzvctl logs`
 steer.py         commands that change something

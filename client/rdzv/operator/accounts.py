@@ -49,10 +49,12 @@ def read_accounts(client: Client, run_id: str = "", skip: int = 0) -> list[Accou
         reply = client.call("GetAccounts", pb.GetAccountsRequest(run_id=run_id, skip=skip), pb.GetAccountsReply)
     except Denied:
         return []
-    return [_account(account) for account in reply.accounts]
+    return [account_record(account) for account in reply.accounts]
 
 
-def _account(message: pb.Account) -> Account:
+def account_record(message: pb.Account) -> Account:
     message.job.ended_unix_ms = message.ended_unix_ms
+    if saved_unix_s := message.job.checkpoint.unix_s:
+        message.job.checkpoint_age_ms = max(0, int((time.time() - saved_unix_s) * 1000))
     job = records.job(message.job, with_nodes=bool(message.events or message.job.nodes))
     return Account(job, list(map(records.event, message.events)), message.ended_unix_ms / 1000)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from rdzv.net.arbiters import parse_place
+from rdzv.net.endpoints import ENDPOINT_VARIABLES
 from rdzv.operator.failures import CtlError, ExitCode
 from rendezvousd.common.calls import PROFILE_MAX_S
 from rendezvousd.common.command_line import ArgumentParser, closest
@@ -17,7 +18,6 @@ from rendezvousd.common.values import parse_duration
 
 _Add = Callable[..., argparse.ArgumentParser]  # `_add` without its first argument
 
-VARIABLES = ("RENDEZVOUSD_ENDPOINT", "PET_RDZV_ENDPOINT")
 DEFAULT_ENDPOINT = "localhost"
 DRAIN_GRACE_S = 300.0
 JOB_STATES = ("waiting", "running", "succeeded", "failed", "closed", "drained", "not-served")
@@ -79,7 +79,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace
     """Return the options. Raises CtlError, and SystemExit for --help, --version and --print-completion."""
     given = parser().parse_args(argv)
     source, text = "--endpoint", getattr(given, "endpoint", "")
-    for variable in VARIABLES:
+    for variable in ENDPOINT_VARIABLES:
         if not text:
             source, text = variable, environ.get(variable, "")
     given.has_endpoint = bool(text)
@@ -144,7 +144,9 @@ def _complete(argument: argparse.Action, names: Mapping[str, str]) -> None:
 
 def _add_views(add: _Add) -> None:
     jobs = add("jobs", "job_list.jobs", "list the jobs; with any filter, also those that have ended earlier")
-    jobs.add_argument("--all", "-a", action="store_true", help="also the ended jobs that the daemon remembers")
+    jobs.add_argument(
+        "--all", "-a", action="store_true", help="also the ended jobs, from the daemon and from your records"
+    )
     jobs.add_argument("--state", action="append", choices=JOB_STATES, help="only this state; may be repeated")
     jobs.add_argument("--name", metavar="PATTERN", help="only the ids that match, such as 'sweep-*'")
     text = "only jobs that go on, or have ended in the last 90s, 10min, 2h, ..."
@@ -153,7 +155,7 @@ def _add_views(add: _Add) -> None:
     nodes = add("nodes", "show.nodes", "list the nodes of a job, or of all jobs")
     _complete(nodes.add_argument("job", metavar="JOB", nargs="?", help="id of the job (all)"), JOBS)
     why = add("why", "show.why", "explain the state of a job or a node, and what to do", formats=NO_NAMES)
-    text = "id of a job, or name of a node; not needed if only one job is in trouble"
+    text = "id of a job, or name of a node; without one, the job in trouble or the newest one"
     _complete(why.add_argument("job", metavar="JOB|NODE", nargs="?", help=text), JOBS)
     _job(add("goodput", "show.goodput", "show where the time of a job has gone", formats=NO_NAMES))
     text = "show where the last restart has spent its time, and what is not preloaded"

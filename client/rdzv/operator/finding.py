@@ -1,19 +1,26 @@
-"""Find the daemon that a command means: at the given endpoint, at the default port, or by a launcher's note."""
+"""Find the daemon that a command means: at the given endpoint, at the default port, or by a launcher's note.
+
+The record of an ended job stands for the daemon that the job has hosted.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from rdzv.net import credentials, job_notes
 from rdzv.net.arbiters import Rendezvous, format_place, parse_place
 from rdzv.net.endpoints import is_loopback
 from rdzv.net.job_notes import Note
-from rdzv.operator import job_list
+from rdzv.operator import job_list, recorded
+from rdzv.operator.accounts import read_accounts
 from rdzv.operator.client import Client
 from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.records import Job
@@ -23,6 +30,7 @@ from rendezvousd.common.text import listed
 OF_HOSTS = ("cordon", "uncordon")  # these change more than a job, so only the note of `rdzvrun --hosts` serves them
 OF_CLUSTER = (*OF_HOSTS, "token")
 OF_NODE = ("remove", "drain")  # these change a job, and need not name it
+OF_RECORDS = ("why", "status", "events", "logs", "goodput", "describe")
 LIVE = ("waiting", "running")
 NAMES_MAX = 10
 
@@ -131,6 +139,8 @@ def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
         raise missing(str(name), "job", jobs=sorted({job.run_id for job in noted}))
     if name is None and options.command not in OF_NODE:
         matches = [job for job in matches if job.note is not None and job.note.is_here] or matches
+    if name is None and options.command == "why" and len(matches) > 1:
+        return min(matches, key=lambda found: min((job.age_s for job in found.jobs()), default=float("inf")))
     if len(matches) == 1:
         return matches[0]
     choices = [f"{job.run_id} (--endpoint={format_place(job.place)})" for job in matches]
@@ -138,10 +148,53 @@ def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
     raise CtlError(ExitCode.USAGE, f"{what}: name one of {listed(choices, NAMES_MAX)}")
 
 
-def jobs_of_notes(options: Namespace) -> list[Job]:
-    """Return the jobs at the default port and those of the notes. Empty: the notes add none for this command."""
+def find_record(options: Namespace) -> Client | None:
+    """Return the records for this command, and set `options.job`. None: it means a job that a daemon has.
+
+    A live job wins, except that `why` without a name takes a job that has begun later. Of ended jobs, the last wins.
+    """
+    if options.has_endpoint or options.command not in OF_RECORDS or getattr(options, "follow", False):
+        return None
+    name = options.job or ""
+    noted = [found for found in _of_notes() if name in ("", found.run_id)]
+    takes_newest = not name and options.command == "why"
+    if (noted and not takes_newest) or not (accounts := recorded.read(name, None if name else 1)):
+        return None
+    last = recorded.job_of(accounts[0])
+    began_s = accounts[0].ended_unix_s - last.age_s
     default = Found(options.endpoints, is_guess=True)
-    noted = [] if options.has_endpoint else _beyond(default, _of_notes())
+    for job in (*default.jobs(partial(_known, name)), *(job for found in noted for job in found.jobs())):
+        if job.uid == last.uid or name not in ("", job.id):
+            continue
+        if job.ended_unix_s is None and (not takes_newest or time.time() - job.age_s > began_s):
+            return None
+        if (job.ended_unix_s or 0.0) > accounts[0].ended_unix_s:
+            return None
+    if not name and getattr(options, "since", None) is not None:
+        return None if default.answers() else recorded.RecordedClient(recorded.read())
+    options.job = last.id
+    return recorded.RecordedClient(accounts if name else recorded.read(last.id) or accounts)
+
+
+def _known(name: str, client: Client) -> list[Job]:
+    return [*list_jobs(client), *(account.job for account in read_accounts(client, name))]
+
+
+def own_jobs(options: Namespace) -> list[Job]:
+    """Return the jobs at the default port, and those of the notes and the records. Empty: these add nothing for this
+    command."""
+    if options.has_endpoint:
+        return []
+    default, noted = Found(options.endpoints, is_guess=True), _of_notes()
     read = partial(job_list.read, options=options)
-    jobs = [job for found in noted for job in found.jobs(read)]
-    return list({job.uid: job for job in (*default.jobs(read), *jobs)}.values()) if jobs else []
+    jobs = [job for found in _beyond(default, noted) for job in found.jobs(read)]
+    ended = list(map(recorded.job_of, recorded.read())) if job_list.has_ended_jobs(options) else []
+    if not jobs and not ended:
+        return []
+    scripts = {found.run_id: found.note.script for found in noted if found.note is not None}
+    served = [
+        replace(job, script=scripts.get(job.id, "")) if job.state in LIVE else job
+        for job in (*default.jobs(read), *jobs)
+    ]
+    live = {job.uid for job in served if job.state in LIVE}  # also if no lock shows it
+    return job_list.in_order([*served, *(job for job in ended if job.uid not in live)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from typing import Any
 
 import msgspec
@@ -48,7 +49,9 @@ class Printer:
     def wide(self) -> bool:
         return self.form == "wide"
 
-    def records(self, value: Any, *, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    def records(
+        self, value: Any, *, columns: Sequence[str], rows: Sequence[Sequence[str]], below: Sequence[str] = ()
+    ) -> None:
         """Print records: as JSON, their names only, or as a table whose first column has the names."""
         if self.for_programs:
             self.value(value)
@@ -56,7 +59,7 @@ class Printer:
             for row in rows:
                 sys.stdout.write(f"{one_line(row[0])}\n")
         else:
-            self.table(columns, rows)
+            self.table(columns, rows, below)
 
     def value(self, value: Any, *, one_of_many: bool = False) -> None:
         """Print a value for programs. `one_of_many`: as a line of JSON, or a document of a YAML stream."""
@@ -88,7 +91,8 @@ class Printer:
         grid.add_row(head, text)
         self.console.print(grid)
 
-    def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], below: Sequence[str] = ()) -> None:
+        """`below`: on a terminal, a text under each row, which is not cut."""
         if self.console is None:
             for cells in fitted(columns, rows, None):
                 sys.stdout.write(f"{'  '.join(cells).rstrip()}\n")
@@ -97,10 +101,12 @@ class Printer:
 
         # rich's own tables take a minute for 10,000 nodes
         styles = {name: Style.parse(style) for name, style in {**STYLES, **dict.fromkeys(columns, "bold")}.items()}
-        for cells in fitted(columns, rows, self.console.width):
+        for cells, text in zip_longest(fitted(columns, rows, self.console.width), ("", *below)):
             if self.console.color_system is not None:
                 cells = [styles[name].render(it) if (name := it.rstrip()) in styles else it for it in cells]
             sys.stdout.write(f"{'  '.join(cells).rstrip()}\n")
+            if text:
+                sys.stdout.write(f"  {one_line(text)}\n")
 
 
 def fitted(columns: Sequence[str], rows: Sequence[Sequence[str]], width: int | None) -> Iterator[list[str]]:

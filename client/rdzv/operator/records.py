@@ -218,6 +218,7 @@ class Job(Struct, kw_only=True):
     busy_node: str = ""  # the name of the node in `busy`
     tried_cause: str = ""  # why the last round broke, if it was a try of an outage
     alert_is_standing: bool = False  # the alert "bad-node" says that a host is bad or may be
+    script: str = ""  # with its arguments, without secrets; empty: it is not one of your jobs on this machine
 
     @property
     def trainer_count(self) -> int:
@@ -354,6 +355,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         left_over=view.left_over,
         goodput_is_upper_bound=not view.steps_measured,
         advice=list(view.advice),
+        script=view.script,
     )
 
 

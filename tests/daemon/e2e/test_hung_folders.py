@@ -85,3 +85,12 @@ def test_a_job_restarts_while_tokens_certificates_state_logs_and_caches_hang(job
             until(lambda: "gpu-1" in rdzvctl.run("cordon").out, "the write has succeeded")
             jobs.order("finish")
             assert node.ends() == 0
+
+
+@pytest.mark.parametrize("place", ["--standalone", "--rdzv-endpoint=127.0.0.1:{port}"])
+def test_a_job_with_its_own_daemon_starts_restarts_and_ends_while_the_folder_of_its_record_hangs(jobs, place):
+    with mounted(jobs.directory) as (_, home, server):
+        server.send_signal(signal.SIGSTOP)
+        options = place.format(port=free_port()), "--max-restarts=1", "--no-python", "false"
+        node = jobs.run("a", *options, env={"XDG_STATE_HOME": str(home)})
+        assert (node.ends(), bool(node.printed("^round 2")), "rdzvctl why" in node.text()) == (1, True, False)

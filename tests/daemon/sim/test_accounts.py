@@ -6,10 +6,10 @@ import zlib
 import pytest
 
 from rendezvousd.app.ended_jobs import EndedJobs
+from rendezvousd.common import accounts
+from rendezvousd.common.accounts import Account, Accounts
 from rendezvousd.config.load import load
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.engine import accounts
-from rendezvousd.engine.accounts import Account, Accounts
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon.sim.engine_sim import beating, engine_running, pair

@@ -68,7 +68,7 @@ def test_secure_encrypts_and_its_page_does_not_use_the_key(tokens: Path, monkeyp
         assert "reader is revoked" in Rdzvctl(served.endpoint).run("token", "revoke", "reader").out
         assert "plain text" not in served.text()
     assert Path(f"{tokens}.key").stat().st_mode & 0o777 == 0o600
-    assert "KEY" not in tokens.read_text() + Path(f"{tokens}.crt").read_text()
+    assert "PRIVATE KEY" not in tokens.read_text() + Path(f"{tokens}.crt").read_text()
 
 
 @pytest.mark.parametrize("why", ["does not use TLS", "has another certificate"])

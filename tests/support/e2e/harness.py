@@ -101,11 +101,11 @@ class LauncherProcess:
         self.process.wait()
 
     def summary(self) -> list[str]:
-        """Return the line with the outcome, and the lines after it."""
+        """Return the line with the outcome, and the lines after it up to the command that explains it again."""
         lines = self.lines()
         starts = [i for i, line in enumerate(lines) if re.match(r"job (succeeded|failed|closed)|left the job", line)]
         assert len(starts) == 1, f"{self.name} has {len(starts)} summaries"
-        return lines[starts[0] :]
+        return [line for line in lines[starts[0] :] if not line.startswith("to see this again: ")]
 
 
 class JobHarness:

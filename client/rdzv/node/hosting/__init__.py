@@ -10,4 +10,5 @@ etcd_or_daemon.py  finds out whether an endpoint names an etcd or a daemon
 moving.py          hosts such a daemon when it is this node's turn
 own_daemon.py      the daemon's process
 daemon_log.py      the daemon's log
+record.py          the record that the daemon leaves of the job
 """

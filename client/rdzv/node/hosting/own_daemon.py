@@ -115,12 +115,12 @@ class OwnDaemon:
         """The last line of its log."""
         return self._last_line
 
-    async def end(self, hurried: asyncio.Event) -> None:
-        """End the daemon. Return when it has ended or `hurried` is set, after END_S at most."""
+    async def end(self, hurried: asyncio.Event, within_s: float = END_S) -> None:
+        """End the daemon. Return when it has ended or `hurried` is set, after `within_s` at most."""
         self.let_go()
         waits = [asyncio.ensure_future(event.wait()) for event in (self._ended, hurried)]
         try:
-            await asyncio.wait(waits, timeout=END_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waits, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()

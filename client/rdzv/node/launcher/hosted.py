@@ -15,12 +15,15 @@ from rdzv.node.hosting.host_plan import host_plan
 from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import DaemonCommand, NotServing, OwnDaemon, alone
+from rdzv.node.hosting.record import SCRIPT_VARIABLE, script_text, why_command
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.processes import supervisor as processes
 from rdzv.node.processes.spawner_process import SpawnError
+from rendezvousd.common.job_records import CLOSE_S
 
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
+ALONE_END_S = CLOSE_S + 0.2  # for the daemon of --standalone to write the job's record
 
 
 class HostedDaemon:
@@ -41,6 +44,9 @@ class HostedDaemon:
             plan, meeting, self.watch, self._start_process, log=self._log.put, news=node.inform, serves=self._retry
         )
         self._standalone: tuple[OwnDaemon, asyncio.Task[Endpoint]] | None = None
+        self._keeping: asyncio.Task[None] | None = None
+        self._has_hosted = False
+        self.script = script_text(node.options)
 
     @property
     def address(self) -> str:
@@ -74,7 +80,7 @@ class HostedDaemon:
         if self._standalone is not None:
             daemon, starting = self._standalone
             self.endpoints = (await starting,)
-            self._node.tasks.create_task(daemon.keep())
+            self._keeping = self._node.tasks.create_task(daemon.keep())
 
     def served_by(self, node_name: str) -> None:
         """Note which node hosts the daemon that has replied last; empty: it is a standing daemon."""
@@ -90,6 +96,16 @@ class HostedDaemon:
         """End the daemon, after the other nodes have received their last messages."""
         if self._host is not None:
             await self._host.end()
+        if self._standalone is not None and self._keeping is not None:
+            self._keeping.cancel()
+            await self._standalone[0].end(asyncio.Event(), ALONE_END_S)
+
+    async def why_command(self) -> str:
+        """After `end`, return the command that explains the job from its record. Empty: there is none here."""
+        state = self._node.agent().desired_state
+        if not self._has_hosted or state is None:
+            return ""
+        return await why_command(state.run_id or self._node.options.run_id, state.job_uid, os.environ)
 
     def close(self) -> None:
         self._log.close()
@@ -100,8 +116,10 @@ class HostedDaemon:
 
     async def _start_process(self, command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
         await self._supervisor.stop_helper(OWN_DAEMON)  # its end may not be known yet
+        self._has_hosted = True
+        environ = {**os.environ, SCRIPT_VARIABLE: self.script}
         try:
-            await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), os.environ, pass_fds, stderr=stderr)
+            await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), environ, pass_fds, stderr=stderr)
         except SpawnError as error:
             raise NotServing(str(error)) from error
 

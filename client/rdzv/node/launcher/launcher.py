@@ -63,6 +63,7 @@ class Launcher(NodeDriver):
 
     _session: Session
     _claiming: asyncio.Task[None] | None = None
+    _why_command = ""  # that explains the failed job again
     _never_replaced = False  # see the agent's Config
 
     def __init__(
@@ -170,6 +171,9 @@ class Launcher(NodeDriver):
             await self._claiming
             notes += await self._reporter.write(self._agent, self._exit.result(), notes)
         await self._parts.hosted.end()
+        has_failed = self._exit.result().is_outcome and self._exit.result().code
+        if has_failed and not (self._options.rehearse or self._options.self_test):
+            self._why_command = await self._parts.hosted.why_command()
         return notes
 
     def _end_session(self) -> None:
@@ -196,6 +200,8 @@ class Launcher(NodeDriver):
 
     def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
         self._console.finish(end, notes)
+        if self._why_command:
+            self._inform(f"to see this again: {self._why_command}")
 
     # -------------------------------------------------------------------------------------------- facts
 

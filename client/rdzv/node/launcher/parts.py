@@ -354,7 +354,10 @@ class LauncherParts:
         endpoint, options = self.hosted.address, self._node.options
         token, is_guess = credentials.own_token() or job_token(), options.is_default_endpoint
         is_own = options.standalone or bool(token)
-        self._note.write(Note(run_id=run_id, endpoint=endpoint, is_own=is_own, token=token, is_guess=is_guess))
+        script = self.hosted.script
+        self._note.write(
+            Note(run_id=run_id, endpoint=endpoint, is_own=is_own, token=token, is_guess=is_guess, script=script)
+        )
 
     async def _clear_up(self) -> None:
         """Remove directories that killed launchers left behind."""

@@ -27,6 +27,7 @@ from rdzv.node.cli.command import describe
 from rdzv.node.hosting.daemon_log import DaemonLog
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES
 from rdzv.node.hosting.own_daemon import CLOSED, DaemonCommand, NotServing, OwnDaemon
+from rdzv.node.hosting.record import script_text
 from rdzv.node.ssh.course import JobSighting
 from rdzv.node.ssh.plan import SshPlan
 from rdzv.node.ssh.protocol import SILENT_S
@@ -51,6 +52,7 @@ async def own_daemon(plan: SshPlan, screen: Screen, address: str) -> AsyncIterat
     pem = await run_blocking(certificates.make_certificate, within_s=None)
     key = _in_memory("rdzvrun-key", pem)
     options = [*CLOSED, f"--tls-cert={key}", f"--tls-key={key}", f"--only-job={plan.job.run_id}"]
+    options.append(f"--host-script={script_text(plan.options)}")
     reader = secrets.token_hex(16)
     if page := os.environ.get(PAGE):
         options.append(f"--token-file={_page_tokens(reader, screen.warn)}")

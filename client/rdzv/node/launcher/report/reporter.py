@@ -66,7 +66,7 @@ class ReportWriter:
             path = await run_blocking(write, within_s=WRITE_S)
         except Exception as error:  # noqa: BLE001  a daemon of another release may send another page
             return [f"cannot write the job's report: {messages.problem(error) or 'the file system does not respond'}"]
-        if self._session is not None and not state.hosted_by:  # a hosted daemon ends with its job
+        if self._session is not None and state.hosted_by in ("", self._options.node_name):  # another's may be gone
             await self._session.claim_report(0.0, one_line(os.path.abspath(path)))  # noqa: ASYNC240
         return [f"report: {one_line(path)}"]
 

@@ -1,7 +1,7 @@
 """The accounts of ended jobs: what people can still read after the engine has dropped or replaced a job.
 
 No rule reads an account, so it blocks no run id and counts against no limit of jobs. leader/kept_accounts.py stores
-them.
+them in a backend, and job_records.py in files.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
-from rendezvousd.core.settings import ACCOUNT_S
-
+VERSION = "1"  # of a stored account
+ACCOUNT_S = 7 * 86400.0  # that one is kept, unless --ended-job-ttl is given
 BYTES_MAX = 32 << 20  # of all accounts
 COUNT_MAX = 10_000
 OVERHEAD_BYTES = 800  # of the objects of one account
@@ -37,6 +37,15 @@ class Account(Struct, frozen=True, kw_only=True, eq=False):
     @property
     def size(self) -> int:
         return OVERHEAD_BYTES + sum(map(len, (self.summary, self.message, self.page, self.causes, self.lines)))
+
+
+def encode(account: Account) -> bytes:
+    return msgpack.encode(account)
+
+
+def decode(data: bytes) -> Account:
+    """Raises ValueError."""
+    return msgpack.decode(data, type=Account)
 
 
 class Accounts:
