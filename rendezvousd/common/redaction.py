@@ -23,7 +23,8 @@ _PATTERNS = (
     re.compile(r"""(hooks\.slack\.com/|/api/webhooks/|webhook\.office\.com/)[^\s"']+"""),
     # The name of a script or a folder may begin as a token does, but consists of short words.
     re.compile(
-        r"()\b(?<! -m )(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|sk-|AKIA)"
+        r"()\b(?<! -m )(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|AKIA"
+        r"|sk-(?!(?:(?:[A-Z]?[a-z]{1,15}\d{0,4}|\d{1,8}[a-z]?)[-_]){1,12}(?:[a-z]{1,15}\d{0,4}|\d{1,8}[a-z]?)(?![\w-])))"
         r"(?![\w-]{0,80}\.(?:py|sh)\b)[\w-]{12,}"
     ),
     re.compile(r"(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----)[^-]+"),
@@ -50,11 +51,13 @@ _TOKEN_OF_TEXT = re.compile(
     r"(?:^|_)(?:eos|bos|eod|eot|pad|unk|mask|sep|cls|start|end|stop|special|image|patch|per"
     r"|placeholder|initializer)_token"
 )
+_COUNT_OF_TOKENS = re.compile(r"(?:^|_)(?:max|min|num|n|total)_(?:\w+_)?token")
+_PROSE_BEFORE_TOKEN = re.compile(r"(?i)\b(?:unknown|unexpected|illegal|special|next|last|first) $")  # of a parser
 _OF_SERVICE = re.compile(r"(?:^|_)(?:github|gitlab|gh|slack|bot|session)_(?:token|pat$)|^(?:db_?|pg)pass$")
 _MAYBE = re.compile(r"token(?!i[sz])|key$|^use_wandb$")
 
 _OF_A_WORD = string.ascii_letters + string.digits + string.punctuation
-_NO_SECRET = re.compile(r"(?i:true|false|none|null)\W*|\S+\.py|<\S*>")
+_NO_SECRET = re.compile(r"(?i:true|false|none|null)\W*|\S+\.py|<\S*>|\[[A-Za-z_]{1,16}\d{0,4}\]\W*")
 _QUANTITY = re.compile(r"-?\d{1,5}(?:\.\d+)?[kKMBT]?")
 # Unlike `eval_loss` or `10000000000`, a key has a long run without a separator, or many digits among its letters.
 _RANDOM = re.compile(r"(?=.{16})(?=.*[A-Za-z])(?:.*[^\W_]{16}|(?:\D*\d){6})")
@@ -96,7 +99,7 @@ def _is_secret(name: str, value: str) -> bool:
     if _TOKEN_OF_TEXT.search(name):
         return False
     if _TOKEN.search(name):
-        return not _QUANTITY.fullmatch(value)
+        return not (_QUANTITY.fullmatch(value) or (_COUNT_OF_TOKENS.search(name) and value.rstrip(").").isdigit()))
     return bool(_MAYBE.search(name) and _RANDOM.match(value))
 
 
@@ -113,7 +116,11 @@ def _without_forms(text: str) -> str:
         if found.start() < kept_until or not _TOPIC.search(name.lower()):
             continue
         value = (_ASSIGNED_VALUE if found[1] else _OPTION_VALUE).match(text, found.end())
-        if value is not None and _is_secret(name, value[0][:EXAMINED_MAX]):
+        if value is None:
+            continue
+        examined = value[0][:EXAMINED_MAX]
+        is_prose = name == "token" and _PROSE_BEFORE_TOKEN.search(text, max(0, found.start() - 12), found.start())
+        if _is_secret(name, examined) and not (is_prose and len(examined) < KEY_MIN):
             kept.append(text[kept_until : value.start()])
             kept_until = value.end()
     return HIDDEN.join([*kept, text[kept_until:]])

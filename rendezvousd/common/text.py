@@ -11,6 +11,7 @@ RANGES_MAX = 6
 NAMES_MAX = 3  # in one line, before "and N more"
 _UNINDENTED = re.compile(r"\n(?=\S)")
 _CUT = re.compile(r"\.\.\. \[(\d{1,18}) bytes cut\] \.\.\.\n")
+_ERROR = re.compile(r"(?i)error|exception|fail|fatal|abort|panic|assert|cannot|denied|not found|no such|out of memory")
 _CUT_LINE = re.compile(rb"\n" + _CUT.pattern.encode())
 
 
@@ -53,6 +54,22 @@ def headline(text: str) -> str:
     """Return the one line that describes a failure best: its exception, or else the last line."""
     at = exception_at(text)
     return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()
+
+
+def error_line(text: str) -> str:
+    """Return the headline of a failure if it is an error. Empty: it may be any output, such as the last loss."""
+    if exception_at(text) is not None:
+        return headline(text)
+    if text.count("\n") == 2 and was_cut(text):  # release 0.13 has stored a long line like this
+        return text.partition("\n")[0] + " ..."
+    return line if _ERROR.search(line := headline(text)) else ""
+
+
+def only_error(text: str, chars_max: int) -> str:
+    """Return a short text that has the beginning of the `error_line` of this one."""
+    line = error_line(text)
+    line = line if len(line) <= chars_max else f"{line[:chars_max]} ..."
+    return line if error_line(line) == line else f"{TRACEBACK}:\n{line}"
 
 
 def listed(names: Sequence[str], limit: int = NAMES_MAX, *, total: int | None = None, separator: str = ", ") -> str:

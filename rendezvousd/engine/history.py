@@ -214,6 +214,9 @@ class History:
         job = with_findings(job, history.findings)
         return replace(job, status=replace(job.status, age_s=sum(history.time_spent(self.now()).values())))
 
+    def findings(self, job: Job) -> Findings:
+        return self._known(job).findings
+
     def last_words(self, job: Job) -> LastWords:
         return self._known(job).last_words
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -12,7 +13,6 @@ from rendezvousd.rpc.tokens import Grant, Tokens
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-COOKIE = "rendezvousd"
 JOBS = "jobs"  # the pattern of the token for run ids; missing if the daemon has no tokens
 IS_OPERATOR = "is_operator"  # missing in the same case
 HAS_COOKIE = "has_cookie"  # the same
@@ -32,7 +32,7 @@ def protected(tokens: Tokens) -> Middleware:
         if request.path.startswith(OPEN):
             return await handler(request)
         scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
-        given = secret if scheme.lower() == "bearer" else request.cookies.get(COOKIE, "")
+        given = secret if scheme.lower() == "bearer" else request.cookies.get(_cookie(request), "")
         grant = await _find(tokens, given)
         if grant is None:
             if request.path == "/":
@@ -46,6 +46,13 @@ def protected(tokens: Tokens) -> Middleware:
         return await handler(request)
 
     return check
+
+
+def _cookie(request: web.Request) -> str:
+    """Return the name of the cookie. Browsers share cookies among the ports of a host, so it has the port that the
+    browser uses, which a tunnel may have changed."""
+    port = re.search(r":(\d+)$", request.host, re.ASCII)
+    return f"rendezvousd-{port[1]}" if port else "rendezvousd"
 
 
 async def _find(tokens: Tokens, given: str) -> Grant | None:
@@ -76,22 +83,22 @@ def routes(tokens: Tokens) -> list[web.RouteDef]:
             if grant is not None and grant.roles == {"reader"}:
                 return admit(request, given)
             return refuse(INVALID if grant is None else NOT_IN_ADDRESS)
-        cookie = request.cookies.get(COOKIE, "")
+        cookie = request.cookies.get(_cookie(request), "")
         return refuse(REVOKED) if cookie and await _find(tokens, cookie) is None else web.FileResponse(FORM)
 
     async def log_in(request: web.Request) -> web.StreamResponse:
         given = str((await request.post()).get("token", "")).strip()
         return refuse(INVALID) if await _find(tokens, given) is None else admit(request, given)
 
-    async def log_out(_: web.Request) -> web.StreamResponse:
+    async def log_out(request: web.Request) -> web.StreamResponse:
         reply = web.HTTPSeeOther("/login")
-        reply.del_cookie(COOKIE)
+        reply.del_cookie(_cookie(request))
         return reply
 
     def admit(request: web.Request, given: str) -> web.StreamResponse:
         reply = web.HTTPSeeOther("/")
         # Lax lets a link from another site in. Such a site can read no reply, and no page changes a job.
-        reply.set_cookie(COOKIE, given, httponly=True, samesite="Lax", secure=request.secure)
+        reply.set_cookie(_cookie(request), given, httponly=True, samesite="Lax", secure=request.secure)
         return reply
 
     return [web.get("/login", form), web.post("/login", log_in), web.post("/logout", log_out)]

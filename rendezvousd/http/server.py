@@ -264,7 +264,7 @@ class Pages:
             count = sum(view.phase != pb.JOB_PHASE_UNSPECIFIED for view in jobs)
             trouble = self._leader_gate.trouble or self._leader_gate.missing_state()
             daemon = "; ".join(filter(None, (f"serves {count} job{'s' * (count != 1)}", trouble)))
-            return shown.encode({"jobs": rows, "ended": ended, "daemon": daemon})
+            return shown.encode({"jobs": rows, "ended": ended, "daemon": daemon, "pattern": pattern})
         job_entry = engine.job_entry(run_id)
         view = await self._views.job_for(caller, job_entry)
         _own(caller, job_entry.job)

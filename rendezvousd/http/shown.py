@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import zlib
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -14,7 +15,7 @@ from rendezvousd.common.hints import job_tag
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
-from rendezvousd.common.text import headline, listed, snapshots, upper_bound
+from rendezvousd.common.text import error_line, listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.identity.users import Caller
 from rendezvousd.core.job import Job
@@ -40,6 +41,7 @@ def job(view: pb.JobView, recorded: Sequence[Recorded] = ()) -> dict[str, Any]:
         "tag": job_tag(view.job_uid) if view.job_uid else "",  # for links, because the uid opens the job's store
         "phase": ended or PHASES.get(view.phase, "not served"),
         "explain": view.explain,
+        "why": view.explain[max(0, view.explain.find(view.ended.root_cause.text)) :],  # beside its state
         "toContinue": how_to_continue(view.rescue_from),
         "round": view.watermark.round,
         "min": view.min_nodes,
@@ -51,7 +53,7 @@ def job(view: pb.JobView, recorded: Sequence[Recorded] = ()) -> dict[str, Any]:
         "endedAt": view.ended_unix_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
-        "exception": headline(view.ended.root_cause.failure.text) if _is_exception(view.ended.root_cause) else "",
+        "exception": error_line(view.ended.root_cause.failure.text) if _is_exception(view.ended.root_cause) else "",
         "alerts": _alerts(view, recorded),
         "stepsMeasured": view.steps_measured,
         "stepsCounted": has_steps and not view.steps_measured,
@@ -119,7 +121,10 @@ def kept_job(account: Account, same_id: Iterable[Account], caller: Caller, *, ha
     """Return the page of an account. `has_later`: another job has got its run id since."""
     earlier = (other for other in same_id if other.ended_unix_s < account.ended_unix_s)
     more = {"earlier": summaries(earlier, caller), "hasLater": has_later}
-    return encode(msgspec.json.decode(zlib.decompress(account.page)) | more)
+    page = msgspec.json.decode(zlib.decompress(account.page))
+    if (saved := read_checkpoint(pb.JobView.FromString(account.summary).checkpoint)).path:
+        page["progress"]["Checkpoint"] = describe(saved.path, saved.step, time.time() - saved.unix_s)
+    return encode(page | more)
 
 
 def nodes(view: pb.JobView) -> list[list[Any]]:

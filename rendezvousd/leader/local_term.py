@@ -19,6 +19,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.accounts import Account
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind
+from rendezvousd.core.persistence.findings import with_checkpoint
 from rendezvousd.core.status.history import JobEvent, JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import RECORDS, Cordons
@@ -111,7 +112,8 @@ class LocalTerm:
         if self._marks.was_live(job.uid, job.spec.timing.join_s):
             self._engine.founder.continuable.add(job.uid)
         ended_unix_s = self._engine.history.ended_unix_s(job)
-        self._unlisted[job.run_id] = account_of(self._engine, job, NOT_RETURNED, ended_unix_s)
+        over = with_checkpoint(job, self._engine.history.findings(job))
+        self._unlisted[job.run_id] = account_of(self._engine, over, NOT_RETURNED, ended_unix_s)
         self._engine.history.add(job, JobEvent(kind=JobEventKind.DAEMON_LEADS, text="the daemon was restarted"))
 
     def _note(self, recorded: Recorded) -> None:

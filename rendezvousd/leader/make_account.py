@@ -6,7 +6,7 @@ import zlib
 from typing import Any
 
 from rendezvousd.common.accounts import Account
-from rendezvousd.common.text import cut, headline
+from rendezvousd.common.text import only_error
 from rendezvousd.core.job import Job
 from rendezvousd.engine.actor import Engine
 from rendezvousd.http import rounds, shown
@@ -14,7 +14,7 @@ from rendezvousd.rpc.events import event_pb
 from rendezvousd.rpc.views import last_view
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-EXCEPTION_BYTES = 300  # in a list of jobs
+EXCEPTION_CHARS = 300  # in a list of jobs
 
 
 def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float = 0.0, *, script: str = "") -> Account:
@@ -32,7 +32,7 @@ def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float
     for field in ("nodes", "descriptions", "break_cause"):
         view.ClearField(field)
     if view.ended.root_cause.HasField("failure"):
-        exception = cut(headline(view.ended.root_cause.failure.text), EXCEPTION_BYTES)
+        exception = only_error(view.ended.root_cause.failure.text, EXCEPTION_CHARS)
         view.ended.root_cause.failure.CopyFrom(pb.Failure(text=exception))
     return Account(
         run_id=job.run_id,
@@ -53,6 +53,8 @@ def _mark_over(view: pb.JobView, why: str) -> None:
     view.explain = why
     if view.break_cause.text:
         view.explain += f"; the last round broke because {view.break_cause.text}"
+    for node in view.nodes:
+        node.state = "ended"
     view.ClearField("waits_for")
     view.ClearField("left_ms")
 

@@ -19,7 +19,7 @@ from rendezvousd.engine.history import JobHistory, LastWords
 from rendezvousd.engine.timeline import GAP_S, RoundRecord, Timeline
 
 STATE, POINTS, LAST_WORDS = "state", "points", "last-words"
-VERSION = (1, 1)  # major and minor, by the rules of core/persistence/records.py
+VERSION = (1, 2)  # major and minor, by the rules of core/persistence/records.py
 
 
 class Versioned(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from rdzv.operator import records
 from rdzv.operator.client import Client
 from rdzv.operator.failures import Denied
 from rdzv.operator.records import Event, Job
-from rendezvousd.common.text import age_text, headline
+from rendezvousd.common.text import age_text, error_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 
@@ -29,7 +29,7 @@ def outcome_of(job: Job) -> str:
     cause = job.last_break
     if cause is None or not cause.traceback or cause.text not in job.explain:
         return job.explain
-    exception = headline(cause.traceback)
+    exception = error_line(cause.traceback)
     return job.explain if exception in job.explain else f"{job.explain}: {exception}"
 
 

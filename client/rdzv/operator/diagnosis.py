@@ -561,7 +561,8 @@ def _tail(traceback: str) -> str:
     if frame is None:
         return "\n".join(lines[-TRACEBACK_LINES:])
     exception = next((at for at in range(frame, len(lines)) if not lines[at].startswith(" ")), frame)
-    return "\n".join(lines[frame : exception + TRACEBACK_LINES])
+    later = (f"  {line}" for line in lines[exception + 1 : exception + TRACEBACK_LINES])  # they must not look like ours
+    return "\n".join((*lines[frame : exception + 1], *later))
 
 
 def _ranks(node: Node) -> str:

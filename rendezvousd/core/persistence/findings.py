@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.alert_kinds import KINDS
+from rendezvousd.common.checkpoints import Checkpoint, Checkpoints
 from rendezvousd.common.vitals import Alert
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.job import Job
@@ -28,6 +29,7 @@ class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     over: tuple[str, ...] = ()
     odd: tuple[tuple[str, str], ...] = ()
     streak: Streak | None = None  # only what explains an ended job. The nodes of a live one return all of it
+    checkpoint: Checkpoint | None = None  # the newest one, for the same purpose
 
 
 def findings_of(job: Job) -> Findings:
@@ -41,6 +43,7 @@ def findings_of(job: Job) -> Findings:
         rescue_from=job.rescue.rescue_from,
         alerts=job.diagnosis.alerts,
         over=tuple(sorted(job.diagnosis.over)),
+        checkpoint=job.scaling.checkpoints.newest,
         odd=tuple(islice(job.diagnosis.odd.items(), ODD_MAX)),
         streak=None
         if job.ending is None
@@ -51,6 +54,8 @@ def findings_of(job: Job) -> Findings:
 def with_findings(job: Job, findings: Findings) -> Job:
     """Restore the `findings` of the last leader into a job that was just loaded. If nodes report one of them again, it
     makes no second event."""
+    if job.ending is not None:
+        job = with_checkpoint(job, findings)
     status = replace(
         job.status,
         went_back=findings.went_back,
@@ -67,3 +72,10 @@ def with_findings(job: Job, findings: Findings) -> Job:
         failures=replace(job.failures, streak=streak),
         rescue=replace(job.rescue, rescue_from=findings.rescue_from),
     )
+
+
+def with_checkpoint(job: Job, findings: Findings) -> Job:
+    """Return a job that is over with its newest checkpoint. A live one must learn that from its nodes."""
+    if findings.checkpoint is None:
+        return job
+    return replace(job, scaling=replace(job.scaling, checkpoints=Checkpoints(saved=(findings.checkpoint,))))

@@ -42,13 +42,13 @@ def went_back(job: Job) -> str:
 
 
 def _went_back(job: Job, number: int, before: int, after: int) -> Job:
-    text = f"round {number} went back from step {before} to step {after}; {_why_back(job, number)}"
+    text = f"round {number} went back from step {before} to step {after}; {_why_back(job, number, after)}"
     return replace(
         job, status=replace(job.status, went_back=text, went_back_round=number, went_back_steps=(before, after))
     )
 
 
-def _why_back(job: Job, number: int) -> str:
+def _why_back(job: Job, number: int, after: int) -> str:
     if job.status.not_resumed[0] == number:
         return job.status.not_resumed[1]
     reached, cause = job.status.reached, job.last_cause
@@ -57,4 +57,8 @@ def _why_back(job: Job, number: int) -> str:
         return f"{rescued.describe(job, last)}, but the workers have not resumed from it"
     if it is not None:
         return rescued.describe(job, last) + (f"; the round before broke: {cause.text}" if cause is not None else "")
+    if (newest := job.scaling.checkpoints.newest) is not None and newest.step == after:
+        return "that is the newest checkpoint" + (
+            f"; the round before broke: {cause.text}" if cause is not None else ""
+        )
     return "no worker kept the state" + (f" when the round before broke: {cause.text}" if cause is not None else "")

@@ -35,7 +35,9 @@ function filter() {
   turn(0);
 }
 
-export function showJobs({ jobs, ended: latest = [] }) {
+// `pattern`: the run ids that the token is for.
+export function showJobs({ jobs, ended: latest = [], pattern = "*" }) {
+  setText($("no-jobs"), pattern === "*" ? "No job has joined this daemon yet." : `Your token covers no job of this daemon. It is for ${pattern}`);
   served = jobs.sort((a, b) => (ORDER[a.phase] ?? 2) - (ORDER[b.phase] ?? 2) || b.endedAt - a.endedAt || a.id.localeCompare(b.id));
   // The state has only the latest ended jobs. If the oldest of them is new here, earlier ones may be missing.
   if (latest.length && !ended.has(latest.at(-1).uid)) readEnded();
@@ -75,7 +77,7 @@ function turn(wanted) {
   $("jobs-later").disabled = page === pages - 1;
 }
 
-const why = (job) => (job.exception && !job.explain.includes(job.exception) ? `${job.explain}: ${job.exception}` : job.explain);
+const why = ({ explain, why: cause = explain, exception }) => (exception && !cause.includes(exception) ? `${cause}: ${exception}` : cause);
 
 const searched = (job) => [job.id, job.phase, why(job), ...job.alerts.flatMap(([kind, text]) => [kind, text])].join(" ").toLowerCase();
 
@@ -83,7 +85,7 @@ function jobRow(job) {
   const made = row(linkTo(job, job.id), element("span", job.phase, `state ${tone(job.phase)}`), why(job), job.ranks || "",
     job.round || "", `${job.restarts[0]} of ${job.restarts[1]}`, duration(job.age));
   made.cells[2].className = "why";
-  ["Ranks", "Round", "Restarts", "Age"].forEach((label, at) => { made.cells[3 + at].dataset.label = label; });
+  ["Ranks", "Round", "Restarts", "Run time"].forEach((label, at) => { made.cells[3 + at].dataset.label = label; });
   if (job.endedAt) made.cells[1].append(element("div", moment(job.endedAt), "resume"));
   const alerts = element("ul", "", "alerts");
   alerts.append(...alertItems(job));
@@ -91,6 +93,7 @@ function jobRow(job) {
   return keyed(`${job.id} ${job.uid}`, made);
 }
 
+$("home")?.addEventListener("click", () => turn(0));
 $("job-search").addEventListener("input", filter);
 $("job-phase").addEventListener("change", filter);
 $("jobs-earlier").addEventListener("click", () => turn(page - 1));

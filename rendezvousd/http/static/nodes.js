@@ -4,6 +4,7 @@ import { $, colour, duration, element, keyed, marked, row, showLegend } from "./
 import { setText, update } from "./update.js";
 
 const PAGE_ROWS = 25;
+const WAITS = "its launcher prepares a round, such as by preloading imports";
 const FINE = new Set(["running", "succeeded", "ended"]);
 
 let nodes = [];
@@ -30,7 +31,7 @@ export function showNodes(rows, events, faults, odd, partners, roles = []) {
     const oddity = Object.hasOwn(odd, name) ? odd[name] : "";
     const health = [fault, oddity].filter(Boolean).join("; ");
     const look = oddity && state === "running" ? "slow or odd" : state;
-    return { name, role: roles[at] ?? "", state, look, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
+    return { name, role: roles[at] ?? "", state, look, first, last, stateS, silentS, address, training: training || (state === "waiting" ? WAITS : ""), health, failures: failures.get(name) ?? 0 };
   });
   if (nodes[chosen]?.name !== chosenName) chosen = nodes.findIndex(({ name }) => name === chosenName);
   const counts = new Map();

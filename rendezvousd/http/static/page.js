@@ -23,6 +23,19 @@ function decoded(text) {
   }
 }
 
+// The entry in the history has the reader's place, for the way back. The browser would restore it before the state is there.
+function keepPlace({ target }) {
+  const link = target.closest("main a");
+  if (link) history.replaceState({ top: scrollY, link: link.getAttribute("href") }, "");
+}
+
+function takePlace(isJob) {
+  const { top = 0, link } = history.state ?? {};
+  const used = [...document.querySelectorAll("main a")].find((it) => it.getAttribute("href") === link);
+  (used ?? (isJob ? $("job-head") : null))?.focus({ preventScroll: true });
+  scrollTo(0, top);
+}
+
 function open() {
   const [, name, rest = ""] = /^#?([^?]*)(?:\?(.*))?$/.exec(location.hash);
   const options = new URLSearchParams(rest);
@@ -49,10 +62,7 @@ function open() {
       query.uid = state.job.tag;
       history.replaceState(null, "", addressOf(state.job));
     }
-    if (isFirst) {
-      scrollTo(0, 0);
-      if (state.job) $("job-head").focus({ preventScroll: true });
-    }
+    if (isFirst) takePlace(Boolean(state.job));
     isFirst = false;
   }, clear);
 }
@@ -66,6 +76,8 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   setText($("job-title"), job.id);
   setText($("job-state"), job.phase);
   $("job-state").className = `state ${tone(job.phase)}`;
+  setText($("error"), job.exception);
+  $("error").hidden = !job.exception;
   setText($("explain"), job.explain);
   setText($("to-continue"), job.toContinue ?? "");
   $("to-continue").hidden = !job.toContinue;
@@ -73,11 +85,15 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   $("alerts").hidden = !$("alerts").children.length;
   const isLive = ["waiting", "running"].includes(job.phase);
   const trainers = rows.filter((_, at) => !roles[at]?.startsWith("service "));
+  const lastStep = timeline.points.at(-1)?.[2];
+  $("nodes").hidden = !isLive && !rows.length;
   showFacts({
+    ...(job.endedAt ? { Ended: moment(job.endedAt) } : {}),
+    ...(job.endedAt && lastStep ? { [job.stepsCounted ? "Last step of its round" : "Last step"]: lastStep } : {}),
     ...(isLive ? { Nodes: nodeCount(job, trainers, new Map(blamed)), Ranks: job.ranks || "none" } : {}),
     ...(job.needs?.length ? { Services: job.needs.map(([name, count]) => `${name}: ${count}`).join(", ") } : {}),
     Round: job.round || "none",
-    "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
+    "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, "Run time": duration(job.age),
     Goodput: `${job.stepsMeasured ? "" : "at most "}${percent(spent, "training")}`, ...progress,
   });
   showSpent(spent);
@@ -88,7 +104,7 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   showNodes(rows, events, health, odd, partners, roles);
   if (isNew("earlier", earlier)) showEarlier(earlier);
   if (isNew("descriptions", descriptions)) showDescriptions(descriptions);
-  if (isNew("events", [job.uid, events.at(-1)])) showEvents(events);
+  if (isNew("events", [job.uid, events.at(-1)])) showEvents(events, timeline.rounds);
 }
 
 function showEarlier(jobs) {
@@ -139,23 +155,25 @@ function showSpent(rows) {
 // Many nodes may join or be lost at the same time: show them on one line.
 function folded(events) {
   const found = [];
-  for (const [seq, at, kind, , text, cause] of events) {
+  for (const [seq, at, kind, round, text, cause] of events) {
     const before = found.at(-1);
     if (kind.startsWith("node ") && before?.kind === kind && at < before.at + TOGETHER_S) before.count += 1;
-    else found.push({ seq, at, kind, text, cause, count: 1 });
+    else found.push({ seq, at, kind, round, text, cause, count: 1 });
   }
   return found;
 }
 
-function showEvents(events) {
+// A round that resumes from a saved step goes back as planned. One that begins again does not.
+function showEvents(events, rounds) {
+  const resumed = new Set(rounds.filter(({ wentBack }) => wentBack?.[1] > 0).map(({ number }) => number));
   const last = folded(events).slice(-EVENTS_SHOWN).reverse();
-  update($("events"), last.map(({ seq, at, kind, text: first, cause, count }) => {
+  update($("events"), last.map(({ seq, at, kind, round, text: first, cause, count }) => {
     const isPlanned = kind === "round broke" && PLANNED.includes(cause);
     const text = count > 1 ? `${first}, and ${count - 1} more` : isPlanned ? first.replace(" broke:", " ended as planned:") : first;
     const item = document.createElement("li");
     const time = element("time", moment(at));
     time.dateTime = new Date(at * 1000).toISOString();
-    const bad = !isPlanned && ["round broke", "node lost", "node refused", "went back"].includes(kind);
+    const bad = !isPlanned && (kind === "went back" ? !resumed.has(round) : ["round broke", "node lost", "node refused"].includes(kind));
     item.append(time, element("span", text, bad ? "bad" : ""));
     return keyed(seq, item);
   }));
@@ -165,6 +183,8 @@ if (saved) {
   showJob(saved);
   window.addEventListener("resize", () => showPlot(saved.timeline, saved.now, saved.job.stepsCounted));
 } else {
+  history.scrollRestoration = "manual";
+  document.addEventListener("click", keepPlace);
   window.addEventListener("hashchange", open);
   open();
 }

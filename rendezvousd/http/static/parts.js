@@ -96,6 +96,6 @@ export function fillBar(bar, parts) {
 // Return whether `value` differs from the last one of this key. A large part is drawn again only then.
 const shown = new Map();
 export function isNew(key, value) {
-  const text = JSON.stringify(value);
+  const text = JSON.stringify([value, new Date().toDateString()]); // after midnight, its times need a date
   return shown.get(key) !== text && Boolean(shown.set(key, text));
 }

@@ -5,6 +5,7 @@ import { update } from "./update.js";
 
 const PHASES = ["stop", "rendezvous", "start", "imports", "first step"];
 const RANKS_NAMED = 8;
+const LOSSES = ["node lost", "network", "store lost", "hardware"]; // failures that use no restart
 
 let job = "";
 let uid = "";
@@ -16,7 +17,7 @@ export function resetRounds() {
 }
 
 export function showRounds(id, jobUid, all) {
-  [job, uid, rounds] = [id, jobUid, all];
+  [job, uid, rounds] = [id, jobUid, all.map((it) => ({ ...it, failed: it.failed || LOSSES.includes(it.kind) }))];
   if (isNew("rounds", [uid, rounds])) showTable();
   showCause();
 }

@@ -87,7 +87,7 @@ def test_a_token_for_some_jobs_opens_their_pages_only(browser: Any, tmp_path: Pa
         page.locator("[name=token]").fill(secret)
         page.locator("[name=token]").press("Enter")
         alert = page.get_by_role("alert")
-        page.get_by_text("No job has joined this daemon yet.").wait_for()
+        page.get_by_text("Your token covers no job of this daemon. It is for team-*").wait_for()
         page.evaluate("location.hash = 'team-1'")
         alert.filter(has_text="there is no job 'team-1'").wait_for()
         page.evaluate("location.hash = 'other'")

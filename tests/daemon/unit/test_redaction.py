@@ -121,3 +121,18 @@ def test_the_page_has_no_secret_and_keeps_its_links():
 def test_a_token_whose_name_goes_on_is_removed():
     assert without_secrets("--token_value=abcdefgh12 --num_pass 3") == "--token_value=[removed] --num_pass 3"
     assert secret_values({"GITHUB_TOKEN_RO": "abc-def-ghi"}) == ["abc-def-ghi"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["Unknown token: [MASK2]", "Unexpected token: else", "max_token=131072", "/runs/sk-learn-baseline-features/7b"],
+)
+def test_ordinary_words_stay(text):
+    assert without_secrets(text) == text
+
+
+@pytest.mark.parametrize(
+    "text", ["Unknown token: {0}", "token=12345678{0}", "max_token={0}", "sk-{0}", "sk-ant-api03-{0}-AA", "sk-proj-{0}"]
+)
+def test_a_secret_among_such_words_is_removed(text):
+    assert "Xq7" not in without_secrets(text.format("Xq7" * 8))
