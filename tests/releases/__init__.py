@@ -11,6 +11,7 @@ cordons                       the key `formats/cordons/version`
 a daemon's folder             the file `format` of each job, and the first line of each state file
 a daemon's state.db           SQLite's `user_version`
 the account of an ended job   the name of its key
+the record of a hosted job    the ending of its file's name
 a daemon that moves           `vN,` at the start of `hint`, the key `tenure/leader/version`, and `version` in `ended`
 the event log                 `version` in each line
 a file of `state.save()`      its key `rdzv.State`

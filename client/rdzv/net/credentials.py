@@ -175,9 +175,11 @@ def _pinning_token(environ: Mapping[str, str] | None) -> str:
 
 
 def lacks_key() -> bool:
-    """Return whether the token is for a daemon that encrypts, and this host does not have that daemon's key."""
-    key = key_path(os.environ.get(TOKEN_FILE) or str(default_path(os.environ)))
-    return bool(_pinning_token(None)) and not has_certificates() and not os.path.exists(key)
+    """Return whether the token is for a daemon that encrypts, and this host does not have that daemon's key.
+    Blocks."""
+    if not _pinning_token(None) or has_certificates():
+        return False
+    return not os.path.exists(key_path(os.environ.get(TOKEN_FILE) or str(default_path(os.environ))))
 
 
 def has_certificates(environ: Mapping[str, str] | None = None) -> bool:

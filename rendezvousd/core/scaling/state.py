@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
 from rendezvousd.common.decisions import Decisions
-from rendezvousd.core.durability import InRecord, OnNodes, Transient
+from rendezvousd.core.durability import InHistory, InRecord, OnNodes, Transient
 
 
 class GrowthBackoff(Struct, frozen=True, kw_only=True):
@@ -54,7 +54,7 @@ class JobScaling(Struct, frozen=True, kw_only=True):
     full_size: Transient[int] = 0  # the nodes of a round that has lost some, until a round has as many again
     change: Transient[SizeChange | None] = None
     steered: Transient[str] = ""  # the last change of an operator, for people
-    checkpoints: OnNodes[Checkpoints] = NO_CHECKPOINTS  # see saves.py
+    checkpoints: OnNodes[InHistory[Checkpoints]] = NO_CHECKPOINTS  # see saves.py; the history has the newest one
     save_answers: OnNodes[SaveAnswers] = SaveAnswers()
     savers: OnNodes[Map[str, str]] = Map()  # the uid of each node whose save moves, with that of its round
     refused_counts: Transient[frozenset[int]] = frozenset()  # of nodes, at which workers have refused to train

@@ -127,7 +127,8 @@ def test_the_page_uses_a_new_certificate_without_a_restart(tmp_path: Path) -> No
         assert ssl.get_server_certificate(("127.0.0.1", port)) == first
         key.write_text(right)
         make_certificate(tmp_path, "server")
-        assert ssl.get_server_certificate(("127.0.0.1", port)) == cert.read_text() != first
+        assert cert.read_text() != first
+        until(lambda: ssl.get_server_certificate(("127.0.0.1", port)) == cert.read_text(), "the daemon has read it")
 
 
 def is_closed(connection: socket.socket) -> bool:

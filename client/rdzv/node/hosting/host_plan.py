@@ -62,11 +62,11 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
 
 async def _drop_foreign_token(options: NodeOptions) -> None:
     """Let a job of one node that hosts its daemon use its own token, if the user's is only for another daemon."""
-    if options.has_peers or (plan := host_plan(options)) is None or not credentials.lacks_key():
+    if options.has_peers or (plan := host_plan(options)) is None:
         return
     with suppress(TimeoutError):
         async with aio.timeout(LOOK_UP_S):
-            if await find_host(plan.rule, REFUSED_S):
+            if await run_blocking(credentials.lacks_key, within_s=None) and await find_host(plan.rule, REFUSED_S):
                 credentials.use_own()
 
 

@@ -123,4 +123,4 @@ def test_a_host_keeps_the_names_of_its_network_devices():
 
 
 def test_a_setting_that_only_looks_like_a_secret_is_not_left_behind_in_silence():
-    assert lacking({"PROMPT": "Basic Arithmetic", "RUN": "sk-learn-baseline-2"}, {}) == ["PROMPT", "RUN"]
+    assert lacking({"PROMPT": "Basic Arithmetic", "RUN": "hf_classification"}, {}) == ["PROMPT", "RUN"]

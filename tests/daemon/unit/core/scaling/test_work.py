@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rendezvousd.common.checkpoints import Checkpoint, Checkpoints
 from rendezvousd.common.model import Grow
 from rendezvousd.core.assignment import urgent
 from rendezvousd.core.events import NodeLost, OptionsChanged
@@ -190,3 +191,13 @@ def test_global_batch_a_refused_size_is_not_tried_again():
     keeps_batch(sim, a, of=4)
     sim.wait(100)
     assert (sim.round.number, sim.roster()) == (2, ["a"])
+
+
+def test_going_back_to_the_newest_checkpoint_is_no_loss_of_a_state():
+    sim, a, b = running()
+    b.fail(sim.now, failure(rank=1, signal=9))
+    sim.exchange()
+    saved = Checkpoints(saved=(Checkpoint(path="step-50.pt", round=1, step=50),))
+    reports(sim, a, checkpoints=saved)
+    reports(sim, a, went_back=(90, 50))
+    assert "to step 50; that is the newest checkpoint; the round before broke: rank 1" in went_back(sim.job)
