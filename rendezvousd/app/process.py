@@ -164,8 +164,8 @@ async def running(
                 group.create_task(serve_terms(config, services, advertised(config, addresses))),
                 group.create_task(keep_collector_away(streams)),
             ]
-            loops = tls and tls.follow(), permissions and permissions.end_refused_calls()
-            tasks += [group.create_task(loop) for loop in loops if loop is not None]
+            tasks += [] if tls is None else [group.create_task(tls.follow())]
+            tasks += [] if permissions is None else [group.create_task(permissions.end_refused_calls())]
             if config.control_fd is not None:
                 needed = group.create_task(no_longer_needed(config.control_fd, leader_gate, streams))
                 needed.add_done_callback(lambda _: not_needed())

@@ -401,7 +401,9 @@ class Spawner:
         for pid in (*left, *(it for stray in left for it in proc_tree.descendants(stray, among=families))):
             if pid not in stop.signalled:
                 stop.signalled.add(pid)
-                if _group(pid) not in self._groups.keys() - self._unsignalled:  # the others received it when their worker ended
+                if (
+                    _group(pid) not in self._groups.keys() - self._unsignalled
+                ):  # the others received it when their worker ended
                     send(os.kill, pid, signal.SIGTERM)
                     send(os.kill, pid, signal.SIGCONT)
         if now >= stop.leftovers_at:

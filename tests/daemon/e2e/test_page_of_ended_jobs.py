@@ -23,7 +23,8 @@ def test_the_manual_s_loop_keeps_its_checkpoint_and_its_error_through_restarts_o
     loop = (
         (ROOT / "examples/checkpoints/loop.py")
         .read_text()
-        .replace("rdzv.publish", "__import__('contextlib').nullcontext")
+        
+    loop = "import contextlib\n" + loop.replace("rdzv.publish", "contextlib.nullcontext")
     )
     fails = f"        if step == 120:\n            raise MemoryError({ERROR!r})\n        if rdzv.should_stop()"
     (directory := tmp_path / ("long" * 25)).mkdir()

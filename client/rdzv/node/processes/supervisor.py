@@ -156,7 +156,13 @@ class Supervisor:
         return [replace(self._ends[local_rank], round_uid=round_uid) for local_rank in dead]
 
     async def stop(
-        self, *, signal: int = signals.SIGTERM, grace_s: float, next_round: bool = False, keep: Collection[int] = (), spares: bool = False
+        self,
+        *,
+        signal: int = signals.SIGTERM,
+        grace_s: float,
+        next_round: bool = False,
+        keep: Collection[int] = (),
+        spares: bool = False,
     ) -> int:
         """Send `signal` to every worker, TERM to the leftovers of each worker that has ended, and KILL to everything
         except helpers after the grace. `next_round`: other nodes wait, so leftovers of workers that ended by themselves
