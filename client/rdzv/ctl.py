@@ -48,7 +48,7 @@ def _run(options: Any) -> int:
     command: Callable[..., ExitCode | None] = getattr(import_module(f"{package}.{module}"), function)
     if options.command == "rescues":
         return command(options, Printer(options.format)) or ExitCode.DONE
-    from rdzv.operator import finding, job_list
+    from rdzv.operator import finding, job_list, recorded
 
     if options.command == "jobs" and (jobs := finding.own_jobs(options)):
         job_list.print_jobs(jobs, options, Printer(options.format))
@@ -58,6 +58,10 @@ def _run(options: Any) -> int:
         client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE
+    except CtlError as failure:
+        if failure.code is ExitCode.UNREACHABLE and not options.has_endpoint and recorded.read(count=1):
+            raise CtlError(failure.code, f"{failure.text} `rdzvctl jobs --all` lists your ended jobs.") from None
+        raise
     finally:
         if client.missing_state and options.command in OF_THE_PAST:
             sys.stderr.write(f"rdzvctl: warning: {paragraph(client.missing_state)}\n")

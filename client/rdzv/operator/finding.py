@@ -30,7 +30,7 @@ from rendezvousd.common.text import listed
 OF_HOSTS = ("cordon", "uncordon")  # these change more than a job, so only the note of `rdzvrun --hosts` serves them
 OF_CLUSTER = (*OF_HOSTS, "token")
 OF_NODE = ("remove", "drain")  # these change a job, and need not name it
-OF_RECORDS = ("why", "status", "events", "logs", "goodput", "describe")
+OF_RECORDS = ("why", "status", "events", "logs", "goodput")
 LIVE = ("waiting", "running")
 NAMES_MAX = 10
 
