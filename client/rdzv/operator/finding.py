@@ -164,9 +164,9 @@ def find_record(options: Namespace) -> Client | None:
     began_s = accounts[0].ended_unix_s - last.age_s
     default = Found(options.endpoints, is_guess=True)
     for job in (*default.jobs(partial(_known, name)), *(job for found in noted for job in found.jobs())):
-        if job.uid == last.uid or name not in ("", job.id):
+        if (job.uid == last.uid and job.state not in LIVE) or name not in ("", job.id):
             continue
-        if job.ended_unix_s is None and (not takes_newest or time.time() - job.age_s > began_s):
+        if job.ended_unix_s is None and (not takes_newest or job.uid == last.uid or time.time() - job.age_s > began_s):
             return None
         if (job.ended_unix_s or 0.0) > accounts[0].ended_unix_s:
             return None

@@ -62,7 +62,7 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
 
 async def _drop_foreign_token(options: NodeOptions) -> None:
     """Let a job of one node that hosts its daemon use its own token, if the user's is only for another daemon."""
-    if options.has_peers or (plan := host_plan(options)) is None:
+    if options.has_peers or (plan := host_plan(options)) is None or not credentials.is_given():
         return
     with suppress(TimeoutError):
         async with aio.timeout(LOOK_UP_S):
