@@ -69,7 +69,7 @@ def expect(holds: object, otherwise: str) -> None:
 @functools.cache
 def calm_weights(layout: Layout) -> str:
     """Return the result of the training without a fault."""
-    return str(run("training", layout, TRAIN).value("weights"))
+    return str(run(f"training-{layout.ranks}", layout, TRAIN).value("weights"))
 
 
 def expect_same_training(job: Job, layout: Layout) -> None:

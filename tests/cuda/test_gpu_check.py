@@ -26,6 +26,15 @@ def test_no_dump_of_the_flight_recorder_breaks_a_capture(stand_ins):
     assert check(stand_ins(gpus=2), "captured-update")["captured-update"][0] == "ok on a stand-in"
 
 
+@pytest.mark.slow
+@pytest.mark.xdist_group("gpu-check")
+def test_a_card_that_takes_no_two_ranks_runs_what_one_can_show(stand_ins):
+    (host := stand_ins(gpus=1)).set(ignores_hostid=True)
+    table = check(host, "in-process", "crash")
+    assert "with one rank, because two have failed" in table["devices"][1]
+    assert (table["in-process"], table["crash"][0]) == (["skipped", "it needs two ranks"], "ok on a stand-in")
+
+
 @pytest.mark.xdist_group("gpu-check")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("gpus", "devices"), [slow(1, "which two ranks share"), slow(2, "with one rank each")])

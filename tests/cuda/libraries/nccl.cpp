@@ -61,10 +61,17 @@ ncclResult_t run(ncclComm *comm, Call call) {
 
 bool is_set(const char *variable) { return getenv(variable) && atoi(getenv(variable)); }
 
+// NCCL_HOSTID takes the place of the host's name (getHostHash in misc/utils.cc).
+long long host_hash() {
+  const char *given = getenv("NCCL_HOSTID");
+  if (given && !setting(WHOLE_HOST, "ignores_hostid", 0)) return std::hash<std::string>{}(given);
+  return setting(WHOLE_HOST, "serial", 0);
+}
+
 // With ACS or an IOMMU, transfers between the GPUs of a host can hang (troubleshooting.rst). NCCL_P2P_DISABLE avoids
 // them (env.rst).
 bool has_broken_path(ncclComm *comm) {
-  auto is_here = [](const Peer &peer) { return peer.host == setting(WHOLE_HOST, "serial", 0); };
+  auto is_here = [](const Peer &peer) { return peer.host == host_hash(); };
   bool uses_p2p = !is_set("NCCL_P2P_DISABLE") && std::count_if(comm->peers.begin(), comm->peers.end(), is_here) > 1;
   return uses_p2p && setting(WHOLE_HOST, "p2p_hangs", 0);
 }
@@ -87,7 +94,7 @@ bool uses_ib() {
 // Log the connection to another host as sendSetup in transport/net.cc does, and return whether it works. The cause of a
 // failure is the first warning.
 bool connect_hosts(ncclComm *comm) {
-  auto is_away = [](const Peer &peer) { return peer.host != setting(WHOLE_HOST, "serial", 0); };
+  auto is_away = [](const Peer &peer) { return peer.host != host_hash(); };
   if (std::none_of(comm->peers.begin(), comm->peers.end(), is_away)) return true;
   bool is_direct = uses_ib() && !has_value("NCCL_NET_GDR_LEVEL", "0");
   log(std::string("INFO Channel 00/0 : 0[0] -> 1[0] [send] via NET/") + (uses_ib() ? "IB/0" : "Socket/0") +
@@ -228,7 +235,7 @@ void meet(ncclComm *comm, int gpu) {
   load_kernels();
   log(std::string("INFO Using network ") + (uses_ib() ? "IB" : "Socket"));
   mkdir(comm->folder.c_str(), 0700);
-  Peer me{getpid(), setting(WHOLE_HOST, "serial", 0), gpu};
+  Peer me{getpid(), host_hash(), gpu};
   std::vector<Peer> peers;
   for (auto &data : comm->exchange(-3, bytes_of(me), true)) peers.push_back(value_of<Peer>(data));
   for (auto &peer : peers)

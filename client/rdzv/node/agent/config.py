@@ -18,6 +18,7 @@ class Config(Struct, frozen=True, kw_only=True):
     role: str = ""
     run_id: str = ""  # empty: a daemon that serves only one job knows it
     nproc_per_node: int = 1
+    self_test: bool = False
     max_restarts: int = 0
     min_nodes: int = 1
     max_nodes: int = 1

@@ -13,6 +13,7 @@ from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent, Step
 from rendezvousd.common.alert_kinds import (
+    BAD_NODE,
     HEALED,
     LOST_STEPS,
     NEW_FOLDER,
@@ -63,7 +64,9 @@ def follow(agent: Agent, _: float) -> Step:
 
 def _concerns(agent: Agent, alert: Alert) -> bool:
     """Return whether this node prints `alert`. The end of a silence or a stall is printed only by the members of that
-    round, and a spare prints only its own alerts."""
+    round, and a spare prints only its own alerts. The kills of a self-test say nothing about a host."""
+    if alert.kind == BAD_NODE and agent.config.self_test:
+        return False
     if alert.kind in (SILENCE_OVER, STALL_OVER):
         return _was_member(agent, alert)
     return alert in agent.diagnosis.alerts or not waits.is_planned_spare(agent)

@@ -39,6 +39,12 @@ def test_an_alert_is_printed_once_and_reported_until_the_daemon_has_it(text):
     assert report(sim.agent).work.alerts == ()
 
 
+@pytest.mark.parametrize("self_test", [False, True])
+def test_the_kills_of_a_self_test_put_no_host_under_suspicion(self_test):
+    work = JobWork(alerts=(Alert("bad-node", "host b may be bad", 1),))
+    assert ("may be bad" in str(AgentSim(self_test=self_test).running().seat(1, work=work))) != self_test
+
+
 def test_only_the_members_of_its_round_print_the_end_of_a_silence():
     work = JobWork(alerts=(Alert(SILENCE_OVER, "node b was silent", 1),))
     assert only(AgentSim().running().seat(1, work=work), LogLine).text == "node b was silent"
