@@ -16,6 +16,7 @@ from tests.releases import HERE, RELEASES
 from tests.releases.state_folder import END, JOB, folder_of, story
 from tests.support.daemon import daemon
 from tests.support.etcd import until
+from tests.support.exclusive import exclusive
 from tests.support.ports import free_port
 from tests.support.wire.calls import call, status
 from tests.support.wire.node import arrive, cast
@@ -30,6 +31,13 @@ time.time = lambda: true_time() + offset
 from rendezvousd import cli
 raise SystemExit(cli.main())
 """
+
+
+@pytest.fixture(autouse=True)
+def _alone_with_the_recorded_uid():
+    """A daemon that drops the live job overrules its mark in /dev/shm for a moment, also for other daemons."""
+    with exclusive("recorded-live-job"):
+        yield
 
 
 def restored(version):
