@@ -52,14 +52,8 @@ class CredentialsError(OSError):
     """A file with a token or a certificate cannot be used. The text is for users."""
 
 
-def outlast_hangs() -> None:
-    """Read files in threads from now on, and use their last content while they hang. This is for launchers."""
-    global _rereaders
-    _rereaders = _rereaders or {}
-
-
 def _latest(paths: tuple[str, ...], read: Callable[[], Any]) -> Any:
-    """Return the result of `read`, which reads these files. See `outlast_hangs`."""
+    """Return the result of `read`, which reads these files. See `aio_channel`."""
     if _rereaders is None:
         return read()
     from rendezvousd.common.rereading import Rereader  # workers need no asyncio
@@ -278,11 +272,17 @@ def tls(endpoints: Sequence[Endpoint], environ: Mapping[str, str] | None = None)
 
 
 async def aio_channel(endpoint: Endpoint, options: Options) -> grpc.aio.Channel:
-    """Return a channel to a daemon. Raises like `tls`."""
+    """Return a channel to a daemon. Raises like `tls`.
+
+    Its event loop must not wait for a file. So from now on, this process reads the files in threads, and uses their
+    last content while they hang.
+    """
+    global _rereaders  # noqa: PLW0603
     import grpc
 
     from rdzv.net.run_blocking import run_blocking
 
+    _rereaders = _rereaders or {}
     credentials, more = await run_blocking(lambda: tls([endpoint]), within_s=None)
     if credentials is None:
         return grpc.aio.insecure_channel(grpc_target(endpoint), options=options)

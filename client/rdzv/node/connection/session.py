@@ -138,7 +138,6 @@ class Session:
     ) -> None:
         """`progress`, `startup`, `tally`: return what messages carry for people. `streams_before`: how many streams
         this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
-        credentials.outlast_hangs()
         self._watch = watch
         self._on_logs_wanted = on_logs_wanted
         self._on_profiles = on_profiles
