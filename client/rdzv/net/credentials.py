@@ -277,7 +277,7 @@ async def aio_channel(endpoint: Endpoint, options: Options) -> grpc.aio.Channel:
     Its event loop must not wait for a file. So from now on, this process reads the files in threads, and uses their
     last content while they hang.
     """
-    global _rereaders  # noqa: PLW0603
+    global _rereaders
     import grpc
 
     from rdzv.net.run_blocking import run_blocking
