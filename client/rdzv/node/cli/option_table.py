@@ -422,7 +422,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "collective-timeout",
             "SECONDS",
-            "raise the timeout of each process group to at least this, also of those that a framework makes (none)",
+            "raise the timeout of each process group to at least this, also of those that a framework makes",
             as_timeout,
             ours=True,
         ),
