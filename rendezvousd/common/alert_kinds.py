@@ -56,6 +56,15 @@ LOST_STEPS = _add("lost-steps", "a restart that has gone back", "reference/failu
 RESUME_FAILED = _add(
     "resume-failed", "a checkpoint that cannot be loaded", "frameworks/checkpoints.md", "when-a-resume-fails"
 )
+CANNOT_RESUME = _add(
+    "cannot-resume", "a save that `--resume-args` cannot use", "frameworks/checkpoints.md", "resume-without-an-edit"
+)
+RANKS_DIFFER = _add(
+    "ranks-differ",
+    "ranks that resume from different steps, or save one step to different folders",
+    "frameworks/checkpoints.md",
+    "when-a-resume-fails",
+)
 SAVE_FAILED = _add("save-failed", "a save that has found no space")
 CHECKPOINT = _add("checkpoint", "a checkpoint that only some nodes have, or a saved step that cannot be read")
 

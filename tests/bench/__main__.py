@@ -14,6 +14,7 @@ import rdzv
 import rendezvousd
 from tests.bench import (
     ask,
+    checkpoints,
     compiled,
     durable,
     failure,
@@ -47,6 +48,7 @@ OTHERS = {
     **siege.BENCHES,
     **sweep.BENCHES,
     **ask.BENCHES,
+    **checkpoints.BENCHES,
     **state_costs.BENCHES,
     **gpu.BENCHES,
     **rescue.BENCHES,
@@ -87,6 +89,7 @@ benchmarks:
   strangers   recovery of a job while hostile clients of all kinds use its daemon, and without them
   sweep       recovery of a job and the number of series, beside 500 short jobs and alone
   ask         what a worker pays in each step to know whether it must stop, in three ways
+  checkpoints the search among 3,000 checkpoints, and a restart between two saves, with and without --resume-args
   health      what the built-in health checks add to a restart, on eight stand-in GPUs
   shape       what node multiples and segments add to a round of 10,000 nodes
   state_step       what world.step() adds to a step, with a state of 500 MB

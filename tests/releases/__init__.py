@@ -17,6 +17,7 @@ the event log                 `version` in each line
 a file of `state.save()`      its key `rdzv.State`
 a rescue or a snapshot        a key in each file; in a bucket, `version` in the manifest of each shard
 .rdzv-runs, rdzv_batch.json   `version` in each file
+.NAME.rdzv-saves              the same
 hosts file, token file        the comment in the first line
 a bucket's index, all marks   none, because only their names count
 """

@@ -105,6 +105,7 @@ def test_a_start_is_refused_if_the_python_of_the_workers_has_another_release(job
 def test_each_hook_names_a_function():
     """The source is read, because the adapters need their frameworks."""
     of_options = (*worker_env.STEP_HOOKS, *worker_env.COUNT_HOOKS, *worker_env.END_HOOKS, *worker_env.DRAIN_HOOKS)
+    of_options += (*worker_env.SAVE_HOOKS, *worker_env.GUARD_HOOKS, *worker_env.TRAINING_HOOKS)
     targets = {hook.partition("=")[2] for hook in (*of_options, *RESCUE_HOOKS, *REHEARSAL_HOOKS) if "=rdzv." in hook}
     assert len(targets) > 20
     for module, _, function in (target.partition(":") for target in targets):

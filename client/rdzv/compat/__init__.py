@@ -25,6 +25,7 @@ heap.py             the garbage collector, reference counts and C structures
 dict_versions.py    whether any of many dictionaries has changed
 native.py           raw memory, and functions of C libraries
 audit.py            an audit hook that can be switched off
+hand_over.py        when a thread or a pool has got its work
 signals.py          a quick look at the handler of a signal
 patching.py         replaces a method, and takes that back
 debug_log.py        the loggers that --log-level=debug turns on

@@ -116,15 +116,18 @@ def updating_engine() -> Any:
     return engine if hasattr(engine, "global_steps") else None
 
 
-def lightning_target() -> str:
-    """Return the path to which Lightning will copy the buffer that torch.save now fills. Empty: it has not called."""
-    if "lightning_utilities" not in sys.modules:
-        return ""
-    callers = itertools.islice(frames.stack(), 10)
-    found = next((frame for frame in callers if frames.function_of(frame) == "_atomic_save"), None)
-    if found is None:
-        return ""
-    variables = frames.locals_of(found)
-    path = str(variables.get("filepath", ""))
-    frames.release_locals(variables)
-    return path
+def saved_value() -> object:
+    """Return what the `torch.save` that has called this is saving. None: it has not called."""
+    for frame in itertools.islice(frames.stack(), 10):
+        if frames.function_of(frame) == "save" and frames.module_of(frame) == "torch.serialization":
+            return frames.copy_of_locals(frame).get("obj")
+    return None
+
+
+def is_state_dict(value: object) -> bool:
+    """Return whether a module has made this dictionary. It may be from the outline of a pickle."""
+    return isinstance(value, dict) and "_metadata" in getattr(value, "__dict__", ())
+
+
+def are_of_module(attributes: dict[Any, Any]) -> bool:
+    return "_parameters" in attributes

@@ -124,6 +124,7 @@ class Word(enum.IntEnum):
     HOLD = 147  # 1: it pauses at the first step after a save
     RELEASED = 148  # it need not pause until this step, by `mark_of`
     GUARD = 149  # 1: it must not replace or delete the checkpoints in its list
+    GATE_MARK = 159  # it begins no save of this step or a later one, by `mark_of`; 0: none
     OPTIMIZERS = 160  # the first of OPTIMIZERS_MAX groups of OptimizerWord
 
 

@@ -23,6 +23,7 @@ from rdzv.page.mine import Page
 
 LINE_BYTES = 4096  # a longer write to a pipe could mix with another one
 PAUSE_S = 5.0  # at most. The stop comes within milliseconds, or has been put off
+GATE_S = 3600.0  # at most, before a save that comes after a stop. That stop may wait for the save of another worker
 NAP_S = 0.002
 RESERVED = 0.25  # of the pipe
 
@@ -48,9 +49,9 @@ def _has_room(fd: int) -> bool:
     return not unread_bytes or unread_bytes < (1 - RESERVED) * fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
 
-def begin(page: Page, call: str, **fields: object) -> bool:
+def begin(page: Page, call: str, mark: int, **fields: object) -> bool:
     """Announce a call that writes, and return whether that was sent. It waits while the launcher is about to signal
-    this worker.
+    this worker. `mark`: the step whose state it saves.
 
     A worker sends first, and then reads the gate. The launcher closes the gate first, and then reads the news. So at
     least one of them sees the other.
@@ -58,12 +59,17 @@ def begin(page: Page, call: str, **fields: object) -> bool:
     optimizers.COUNTS.finish()  # the last update may have been skipped
     words = page.words
     words[Word.HAS_WRITTEN] = 1
-    is_sent = send(page, "begin", must_arrive=False, call=call, step=words[Word.STEP], **fields)
-    if not words[Word.SAVE_GATE]:
+    fields = {"call": call, "mark": mark, "step": words[Word.STEP], **fields}
+    is_sent = send(page, "begin", must_arrive=False, **fields)
+    if not _is_gate_closed(words, mark):
         return is_sent
     send(page, "cancel", must_arrive=is_sent, call=call)
-    _pause(lambda: bool(words[Word.SAVE_GATE]))
-    return send(page, "begin", must_arrive=False, call=call, step=words[Word.STEP], **fields)
+    _pause(lambda: _is_gate_closed(words, mark), GATE_S)
+    return send(page, "begin", must_arrive=False, **fields)
+
+
+def _is_gate_closed(words: memoryview[int], mark: int) -> bool:
+    return bool(words[Word.SAVE_GATE]) or 0 < words[Word.GATE_MARK] <= mark
 
 
 def after_step(page: Page) -> None:
@@ -75,7 +81,7 @@ def after_step(page: Page) -> None:
     _pause(lambda: bool(words[Word.HOLD]) and words[Word.RELEASED] < mark)
 
 
-def _pause(goes_on: Callable[[], bool]) -> None:
-    until = time.monotonic() + PAUSE_S
+def _pause(goes_on: Callable[[], bool], within_s: float = PAUSE_S) -> None:
+    until = time.monotonic() + within_s
     while goes_on() and time.monotonic() < until:
         time.sleep(NAP_S)

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.api.checkpoints import unknown
+from rdzv.api.checkpoints import files
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
@@ -250,9 +250,7 @@ def test_a_step_needs_all_files_that_earlier_steps_have(tmp_path, names):
     [
         ("model.pt", None),
         ("step_1.pt best.pt", "step_1.pt"),
-        ("step_1.pt ema_step_2.pt", "step_1.pt"),
         ("ckpt_100_rank0.pt", None),
-        ("last.pth.tar recovery-3-50.pth.tar", "last.pth.tar"),
         ("step_1.pt checkpoint_2.pkl", "step_1.pt"),
         ("output/train/20260101-resnet/last.pth.tar", None),
     ],
@@ -261,6 +259,13 @@ def test_what_may_be_a_newer_checkpoint_is_named(tmp_path, names, found, caplog)
     save_in_order(tmp_path, names.split())
     assert latest(tmp_path) == found
     assert f"may be a newer one: {tmp_path / names.split()[-1]}" in caplog.text
+
+
+@pytest.mark.parametrize("names", ["step_1.pt ema_step_2.pt", "last.pth.tar recovery-3-50.pth.tar"])
+def test_a_newer_side_file_is_not_worth_a_warning(tmp_path, names, caplog):
+    save_in_order(tmp_path, names.split())
+    assert latest(tmp_path) == names.split()[0]
+    assert "rdzv" not in caplog.text
 
 
 def test_a_model_needs_the_optimizer_that_earlier_steps_have(tmp_path, caplog):
@@ -365,7 +370,6 @@ def test_megatron_has_the_checkpoint_that_its_tracker_names(tmp_path, caplog, is
 
 WEIGHTS = {"weight": torch.ones(2)}
 OPTIMIZER = {"state": {}, "param_groups": []}
-NO_TENSORS = (2).to_bytes(8, "little") + b"{}"  # a whole file of safetensors
 
 
 def whole(step):
@@ -398,37 +402,6 @@ def test_contents_count_where_names_mislead(tmp_path, values, newest):
 
 
 @pytest.mark.parametrize(
-    ("values", "state"),
-    [
-        ({"step-20/model.pt": WEIGHTS, "step-20/optimizer.pt": OPTIMIZER}, "step-20/optimizer.pt"),
-        ({"model.pt": WEIGHTS, "optimizer.pt": OPTIMIZER, "empty.log": b""}, "optimizer.pt"),
-        ({"opt-125m-step20.pt": whole(20), "opt-125m-step40.pt": b"PK"}, "opt-125m-step20.pt"),
-        ({"ckpt_rank0_step20.pt": whole(20)}, "ckpt_rank0_step20.pt"),
-        ({"checkpoint.bin": whole(20)}, "checkpoint.bin"),
-        ({"checkpoint_20": whole(20)}, "checkpoint_20"),
-        ({"last/model.safetensors": NO_TENSORS, "last/optimizer.pt": OPTIMIZER}, "last/optimizer.pt"),
-        ({"checkpoints/step-2/model.pt": WEIGHTS, "checkpoints/step-2/opt.pt": OPTIMIZER}, "checkpoints/step-2/opt.pt"),
-        ({}, None),
-        ({"last/model.safetensors": NO_TENSORS[:-1], "last/optimizer.pt": OPTIMIZER}, None),
-        ({"step-5/optimizer.pt": OPTIMIZER, "step-5/scheduler.pt": WEIGHTS}, None),
-        ({"global_step5/zero_pp_rank_0_mp_rank_00_optim_states.pt": {"base": OPTIMIZER}}, None),
-        ({"model.pt": WEIGHTS, "data.zip": b"PK\3\4", "notes.txt": b"text"}, None),
-        ({"pretraining/last.pt": whole(20)}, None),
-        ({"recovery-0-50.pth.tar": whole(50)}, None),
-        ({".last.pt.tmp": whole(50)}, None),
-        ({"step-20/optimizer.pt": OPTIMIZER}, None),
-        ({"step-20/optimizer.pt": OPTIMIZER, "step-20/extra.pt": WEIGHTS, "step-20/model.pt": b"PK"}, None),
-        ({"checkpoint-5/optimizer.pt": OPTIMIZER, "checkpoint-5/training_args.bin": WEIGHTS}, None),
-        ({"step_5/optimizer.bin": OPTIMIZER, "step_5/scheduler.bin": WEIGHTS}, None),
-    ],
-)
-def test_a_whole_save_of_an_unknown_layout_is_found_and_no_unfinished_one(tmp_path, values, state):
-    save_in_turn(tmp_path, values)
-    assert latest(tmp_path) is None
-    assert unknown.training_state(tmp_path) == (state and tmp_path / state)
-
-
-@pytest.mark.parametrize(
     ("name", "code", "is_error"),
     [
         ("optimizer.pt", errno.EIO, True),
@@ -442,9 +415,9 @@ def test_a_save_of_an_unknown_layout_that_cannot_be_read_is_not_absent(tmp_path,
         raise OSError(code, os.strerror(code))
 
     save_in_turn(tmp_path, {f"step-20/{name}": OPTIMIZER})
-    monkeypatch.setattr(unknown.files, "read_torch", fail)
+    monkeypatch.setattr(files, "read_torch", fail)
     if is_error:
         with pytest.raises(OSError, match=os.strerror(code)):
-            unknown.training_state(tmp_path)
+            latest(tmp_path)
     else:
-        assert unknown.training_state(tmp_path) is None
+        assert latest(tmp_path) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -33,7 +34,7 @@ def guarded(tmp_path, monkeypatch):
     (out / "state").mkdir(parents=True)
     monkeypatch.chdir(out)
     for name in FILES:
-        Path(name).write_text("old")
+        Path(name).write_text(f"old {name}")
     Path("step-910.pt").write_text("torn")
     os.utime("step-910.pt", (time.time() + 60,) * 2)
     os.link("last.pt", "linked.pt")
@@ -70,7 +71,7 @@ def test_a_change_is_refused_before_it_happens(change, named):
         Path(name).read_text()
     with pytest.raises(Refused, match=named):
         change()
-    assert {Path(name).read_text() for name in FILES} == {"old"}
+    assert all(Path(name).read_text() == f"old {name}" for name in FILES)
 
 
 def test_other_files_may_change():
@@ -86,4 +87,17 @@ def test_other_files_may_change():
 def test_a_round_that_has_opened_a_checkpoint_may_change_all(name):
     Path(name).read_text()
     shutil.rmtree("state")
+    assert not guard.is_active()
+
+
+@pytest.mark.parametrize("source", ["last.pt", "state/model.bin"])
+def test_a_round_that_opens_a_copy_has_resumed(source):
+    subprocess.run(["cp", "-r", ".", "../copy"], check=True)
+    assert guard.is_active()
+    Path("../copy", source).read_text()
+    assert not guard.is_active()
+
+
+def test_a_round_that_gives_its_checkpoint_to_another_program_has_resumed():
+    subprocess.run("wc -c 'last.pt'", shell=True, check=True)
     assert not guard.is_active()

@@ -129,17 +129,57 @@ def test_a_folder_that_cannot_be_read_starts_no_worker(jobs, out):
 
 
 @pytest.mark.parametrize("words", ["--resume {}", "--resume"])
-def test_no_round_starts_from_nothing_over_a_state_of_an_unknown_layout(jobs, out, words):
-    (saved := out / "step-20").mkdir(parents=True)
-    torch.save({"weight": torch.ones(1)}, saved / "model.pt")
-    torch.save({"state": {}, "param_groups": []}, saved / "optimizer.pt")
-    resumes = (f"--checkpoint-dir={out}", f"--resume-args={words}")
+def test_no_round_starts_from_nothing_or_from_a_guess(jobs, out, words):
+    out.mkdir()
+    for rank in (0, 1):
+        torch.save(
+            {"model": {"weight": torch.ones(1)}, "optimizer": {"param_groups": []}}, out / f"step20_rank{rank}.pt"
+        )
+    resumes = (f"--checkpoint-dir={out}", f"--resume-args={words}", "--max-restarts=3")
     node = jobs.run("a", "--standalone", *resumes, "--no-python", "echo", "it gets")
     if "{}" in words:
-        assert (node.ends(), "it gets" in node.text()) == (RUN_AGAIN, False)
-        assert node.printed("step-20/optimizer.pt has the state of a training")
+        assert (node.ends(), "it gets" in node.text()) == (DO_NOT_RUN_AGAIN, False)
+        assert node.printed("round 1 does not start: .*step20_rank0.pt, .*step20_rank1.pt")
+        assert not node.printed("round 2")
     else:
         assert (node.ends(), "it gets --resume" in node.text()) == (0, True)
+
+
+def test_a_job_resumes_from_its_dated_folder_and_so_does_the_next_one_with_its_command(jobs, out):
+    first = start(jobs, out, "a", "1", "--way=dated", "--steps=20", "--dies-at=15", restarts=1)
+    assert first.ends() == 0
+    assert "begins after 10," in first.text()
+    second = start(jobs, out, "b", "1", "--way=dated", "--steps=20", "--dies-at=15", run_id="second")
+    assert second.ends() == 0
+    assert re.match(r"job succeeded; it has made no step after .*/step-20.pt of an earlier job", second.lines()[-1])
+
+
+def test_no_overwrite_by_a_script_that_ignores_its_words(jobs, out):
+    node = start(jobs, out, "a", "1", "--ignores-resume", "--dies-at=25", restarts=3)
+    assert node.ends() == DO_NOT_RUN_AGAIN
+    assert torch.load(out / "last.pt")["step"] == 20
+
+
+def test_finish_the_save_on_all_nodes(jobs, out):
+    a, b = (start(jobs, out, name, "2", "--slow-at=10", "--way=barrier", conf=ALL_AT_FIRST) for name in "ab")
+    jobs.until((out / "saving").exists, "rank 0 saves")
+    saver = a if "rank 0 of" in a.text() else b
+    other = b if saver is a else a
+    saver.send(signal.SIGTERM)
+    other.prints("another node is saving")
+    (out / "go").touch()
+    assert saver.ends() == 128 + signal.SIGTERM
+    assert torch.load(out / "after-barrier.pt")["step"] == 10
+
+
+def test_ranks_that_resume_from_different_steps_are_named(jobs, out):
+    net = torch.nn.parallel.DataParallel(torch.nn.Linear(32, 32))
+    for rank, step in enumerate((30, 20)):
+        (out / f"disk{rank}").mkdir(parents=True)
+        state = {"step": step, "model": net.state_dict(), "optimizer": torch.optim.Adam(net.parameters()).state_dict()}
+        torch.save(state, out / f"disk{rank}/step-{step}.pt")
+    node = start(jobs, out, "a", "1", "--resume=own disk", resumes=False, nproc=2)
+    node.prints("resumed from different steps: from .*disk1/step-20.pt and from .*disk0/step-30.pt")
 
 
 @pytest.mark.parametrize("way", ["safetensors", "dcp", "thread", pytest.param("process", marks=pytest.mark.slow)])

@@ -1,14 +1,18 @@
 """Find the checkpoint to resume from, and see the saves and loads of a script. Nothing here imports torch.
 
-latest.py       chooses among the checkpoints of a directory
-layouts.py      the files that each framework writes, and their order
-deepspeed.py    the same for DeepSpeed
-megatron.py     the same for Megatron-LM
+kinds.py        the one rule: what a save is
+content.py      what a saved value holds
+layouts.py      the table of the folders that frameworks write, and their checks
+deepspeed.py    the details of DeepSpeed's
+megatron.py     the details of Megatron-LM's
 names.py        what a name shows
 files.py        whether one file was written to its end
-unknown.py      what looks like a checkpoint, but has no known layout
+listing.py      lists and reads what may be a save, for the rule
+latest.py       chooses among the checkpoints of a directory
+record.py       the saves of all jobs of a directory, in a file beside it
 observer.py     reports each call that saves or loads to the launcher
-written.py      finds the checkpoints among the files of those calls
+file_events.py  shares Python's audit events between the observer and the guard
+written.py      follows the files of those calls through their renames, for the rule
 guard.py        keeps a round that has not resumed from overwriting them
 placeholder.py  a folder that stands for a snapshot in memory
 

@@ -11,6 +11,8 @@ import zipfile
 from pathlib import Path
 from typing import IO, Any
 
+from rdzv.api.checkpoints.content import Content, Outlined, describe
+
 ZIP_START = b"PK\x03\x04"
 
 
@@ -22,10 +24,8 @@ def _truncated(path: Path) -> Incomplete:
     return Incomplete(f"{path.name} is truncated or damaged")
 
 
-class _Inert:
+class _Inert(Outlined):
     """Stands for every class and function that a pickle names. It keeps the attributes of the object."""
-
-    state: Any = None
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -61,19 +61,6 @@ def attribute(outline: object, name: str) -> Any:
     """Return an attribute of a pickled object or an item of a dictionary, or None."""
     values = outline.state if isinstance(outline, _Inert) else outline
     return values.get(name) if isinstance(values, dict) else None
-
-
-def keys(outline: object) -> frozenset[object] | None:
-    """Return the keys of a dictionary or the attributes of a model. A tensor has none. None: there is no outline."""
-    values = outline.state if isinstance(outline, _Inert) else outline
-    return None if outline is None else frozenset(values if isinstance(values, dict) else ())
-
-
-def has_optimizer(outline: object, depth: int = 3) -> bool:
-    """Return whether the state of an optimizer is among these values. Only a state to resume from has one."""
-    values = outline.values() if isinstance(outline, dict) else outline if isinstance(outline, list | tuple) else ()
-    inner = (it for it in values if depth and isinstance(it, dict | list | tuple))
-    return any(attribute(it, "param_groups") is not None or has_optimizer(it, depth - 1) for it in inner)
 
 
 def _unpickle(reader: _Outline, path: Path) -> object:
@@ -118,8 +105,14 @@ def read_torch(path: Path) -> object:
     return outline
 
 
-def check_safetensors(path: Path) -> None:
-    """Check that the file is as long as its header states."""
+def read_content(path: Path) -> Content:
+    """Return what a file of torch or of safetensors holds."""
+    outline = read_safetensors(path) if path.suffix == ".safetensors" else read_torch(path)
+    return Content() if outline is None else describe(outline)
+
+
+def read_safetensors(path: Path) -> object:
+    """Return the header, after a check that the file is as long as that states."""
     size = path.stat().st_size
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
@@ -132,6 +125,7 @@ def check_safetensors(path: Path) -> None:
             raise _truncated(path) from error
     if size - 8 - length != end:
         raise _truncated(path)
+    return header
 
 
 def check_shards(metadata: Path) -> None:
@@ -152,10 +146,10 @@ def check_shards(metadata: Path) -> None:
 
 def check(path: Path) -> None:
     """Check a file by its type. Files of other types pass."""
-    if path.name == ".metadata":
+    if path.name == ".metadata" or (path.suffix == ".metadata" and path.name.startswith("__")):
         check_shards(path)
     elif path.suffix == ".safetensors":
-        check_safetensors(path)
+        read_safetensors(path)
     elif path.suffix in (".pt", ".pth", ".bin", ".pkl"):
         read_torch(path)
     elif path.name.endswith(".index.json"):

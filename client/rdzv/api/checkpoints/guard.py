@@ -11,19 +11,18 @@ import contextlib
 import glob
 import json
 import os
-import re
+import threading
 import time
 from typing import Any
 
-from rdzv.api.checkpoints.names import without_counters
-from rdzv.compat import audit, loaded_torch
+from rdzv.api.checkpoints import file_events, names
 from rdzv.page import mine, saves
 from rdzv.page.layout import GUARDED, Word
 
 NAP_S = 0.02
-_AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"))
-# The folder of a checkpoint may be the script's output folder, where it writes logs and settings before it resumes.
-_NO_STATE = re.compile(r"(\.(log|out|txt|csv|jsonl|ya?ml|md|py)|(args|arguments|config|params|results)\.json)$")
+END_BYTES = 1 << 16  # that a copy must share with a checkpoint. The end of torch's files has their checksums
+_OF_IMPORTS = (".pyc", ".py", ".so")
+_comparing = threading.local()
 
 
 class _Guard:
@@ -32,15 +31,23 @@ class _Guard:
         torn, and a script may remove it before it resumes."""
         self.page = page
         newest = {os.path.realpath(path): path for path in paths if os.path.exists(path)}
-        self._series = {without_counters(real) for real in newest}
+        self._series = {names.pattern(real) for real in newest}
         stats = [os.stat(real) for real in newest]
         self._inodes = {(stat.st_dev, stat.st_ino) for stat in stats}
         last_ns = max((stat.st_mtime_ns for stat in stats), default=0)
+        self._folders = [real for real in newest if os.path.isdir(real)]
+        self._sizes: dict[int, list[str]] = {}
+        for real, stat in zip(newest, stats, strict=True):
+            self._sizes.setdefault(stat.st_size, []).extend(() if real in self._folders else (real,))
         self.paths = dict(newest)
-        for pattern in {without_counters(glob.escape(real)) for real in newest}:
+        for pattern in {names.pattern(glob.escape(real)) for real in newest}:
             for path in glob.glob(pattern):
                 with contextlib.suppress(OSError):
-                    if without_counters(path) in self._series and os.lstat(path).st_mtime_ns <= last_ns:
+                    if (
+                        names.step(path) != 0
+                        and names.pattern(path) in self._series
+                        and os.lstat(path).st_mtime_ns <= last_ns
+                    ):
                         self.paths.setdefault(path, path)
 
     def before_change(self, path: str) -> None:
@@ -48,7 +55,7 @@ class _Guard:
         if not os.path.lexists(path):
             return
         for real, named in self.paths.items():
-            is_affected = _is_within(real, path) or (_is_within(path, real) and not _NO_STATE.search(path))
+            is_affected = _is_within(real, path) or (_is_within(path, real) and not names.is_text(path))
             if is_affected and os.path.exists(real):
                 saves.send(self.page, "replaces", must_arrive=True, path=named)
                 while self.page.words[Word.GUARD]:
@@ -56,13 +63,30 @@ class _Guard:
                 return
 
     def note_read(self, path: str) -> None:
-        """An older checkpoint of the same series counts too, and so does another link to the same file."""
+        """An older checkpoint of the same series counts too, and so do another link to the same file and a copy."""
         with contextlib.suppress(OSError):
-            found, series = os.stat(path), without_counters(path)
-            is_part = not _NO_STATE.search(path) and any(_is_within(series, known) for known in self._series)
-            if is_part or (found.st_dev, found.st_ino) in self._inodes:
+            found, series = os.stat(path), names.pattern(path)
+            is_part = not names.is_text(path) and any(_is_within(series, known) for known in self._series)
+            if is_part or (found.st_dev, found.st_ino) in self._inodes or self._is_copy(path, found.st_size):
                 saves.send(self.page, "opened", must_arrive=True, path=path)
                 self.paths = {}
+
+    def _is_copy(self, path: str, size: int) -> bool:
+        if not size or names.is_text(path) or not os.path.isfile(path):
+            return False
+        inner = [os.path.join(folder, os.path.basename(path)) for folder in self._folders]
+        originals = [*self._sizes.get(size, ()), *(it for it in inner if os.path.isfile(it))]
+        _comparing.is_on = True
+        try:
+            return any(os.stat(it).st_size == size and _end_of(it, size) == _end_of(path, size) for it in originals)
+        finally:
+            _comparing.is_on = False
+
+
+def _end_of(path: str, size: int) -> bytes:
+    with open(path, "rb") as file:
+        file.seek(max(0, size - END_BYTES))
+        return file.read()
 
 
 _guards: list[_Guard] = []  # at most one
@@ -74,14 +98,13 @@ def watch() -> None:
         return
     with contextlib.suppress(OSError, ValueError), open(page.path + GUARDED, "rb") as file:
         _guards.append(_Guard(page, json.load(file)))
-        loaded_torch.never_compile(_audit)
-        audit.audit_with(_audit)
+        file_events.listen(_audit)
 
 
 def is_active() -> bool:
     if _guards and not (_guards[0].paths and _guards[0].page.words[Word.GUARD]):
         _guards.clear()
-        audit.audit_with()
+        file_events.drop(_audit)
     return bool(_guards)
 
 
@@ -100,14 +123,17 @@ def note_read(path: str) -> None:
 
 
 def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name not in _AUDITED or not is_active():
+    if getattr(_comparing, "is_on", False) or not is_active():
+        return
+    if name in ("subprocess.Popen", "os.system"):
+        _before_program(args[name == "subprocess.Popen"])
         return
     with contextlib.suppress(OSError, TypeError, ValueError):  # a descriptor, or a path that the call itself refuses
         path = os.fsdecode(args[0])
         if name == "os.truncate" or (name == "open" and args[2] & os.O_TRUNC):
             before_change(path)
         elif name == "open":
-            if not args[2] & os.O_WRONLY and not os.path.isdir(path):
+            if not args[2] & os.O_WRONLY and not path.endswith(_OF_IMPORTS) and not os.path.isdir(path):
                 note_read(path)
         elif name == "os.rename":
             _before_removal(os.fsdecode(args[1]))
@@ -115,6 +141,16 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
                 _before_removal(path)
         elif args[1:] in ((), (None,), (-1,)):  # a call with the descriptor of a folder is a part of `shutil.rmtree`
             _before_removal(path)
+
+
+def _before_program(command: Any) -> None:
+    """Another program that gets the path of a checkpoint may copy or convert it for the script."""
+    with contextlib.suppress(TypeError, ValueError):
+        words = [os.fsdecode(word) for word in (command if isinstance(command, list | tuple) else (command,))]
+        for word in {*words, *(part.strip("'\"") for part in " ".join(words).split())}:
+            path = os.path.realpath(word.rpartition("=")[2] if word.startswith("-") else word)
+            for guard in _guards:
+                guard.note_read(path)
 
 
 def _before_removal(path: str) -> None:

@@ -6,19 +6,23 @@ import heapq
 import logging
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from rdzv.api.checkpoints import deepspeed, layouts, megatron, names, placeholder, unknown
+from rdzv.api.checkpoints import kinds, layouts, listing, names, placeholder
 from rdzv.api.checkpoints.files import Incomplete
+from rdzv.api.checkpoints.kinds import Kind, Saved
 from rdzv.api.checkpoints.layouts import Checkpoint, LostRandomState, Overwritten
+from rdzv.api.checkpoints.names import Ambiguous
 from rendezvousd.common.text import listed
 
 log = logging.getLogger("rdzv.checkpoints.latest")
 
 UNKNOWN_MAX = 20  # each of these files is opened
+NEWEST = 16  # of each series are opened, and more only if as many are incomplete
 
 _searched: set[str] = set()
 
@@ -29,6 +33,9 @@ class Search(NamedTuple):
     world_size: int = 0  # 0: unknown
     on_warning: Callable[[str], None] | None = None
     may_repair: bool = True  # it removes the truncated random states of the checkpoint that it returns
+    own: Collection[Path] = ()  # below the directory: what this job has saved, or another one with its command
+    foreign: Collection[Path] = ()  # what jobs with other commands have saved
+    needs_path: bool = True  # False: any file of the save will do
 
     def warn(self, text: str) -> None:
         if self.on_warning is not None:
@@ -43,11 +50,12 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     """Return the path of the newest complete checkpoint in a directory, or None if there is none.
 
     It knows the checkpoints of Transformers' Trainer, Lightning, Accelerate, DeepSpeed, Megatron-LM, torchtitan, timm,
-    torch.distributed.checkpoint and torch.save. It logs a warning for each one that it skips, and for anything else
-    that looks like a newer one. The directory need not exist, and the path of one checkpoint is accepted too.
+    torch.distributed.checkpoint and torch.save. A save with the state of an optimizer beats one without. It logs a
+    warning for each one that it skips, and for anything else that looks like a newer one. The directory need not exist,
+    and the path of one checkpoint is accepted too.
 
     Raises ValueError for a URL, and OSError if a file cannot be read, because ranks must not choose differently.
-    Raises RuntimeError if the only checkpoint may be a mixture of two saves.
+    Raises RuntimeError if the choice would be a guess, or the only checkpoint may be a mixture of two saves.
     """
     text = os.fspath(directory)
     if not text or "://" in text:
@@ -61,20 +69,31 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
 
 def choose(root: Path, search: Search) -> Checkpoint | None:
     """Return the newest complete checkpoint. It raises what `latest_checkpoint` does."""
-    candidates = _candidates(root)
-    identified = _identified(candidates, search)
-    checkpoints = identified if root in candidates else layouts.without_side_files(identified)
-    loadable = _loadable(_newest_first(checkpoints), search)
-    newest, lost = next(loadable, (None, None))
-    if newest is not None and lost is not None:
-        older = next((checkpoint for checkpoint, lacks in loadable if lacks is None), None)
-        newest = _without_random_state(newest, lost, older, search)
-    if search.on_warning is not None and root not in candidates:
-        _name_unknown(root, set(candidates) - {it.path for it in identified if it not in checkpoints}, newest, search)
+    limit = NEWEST
+    while True:
+        skipped: list[str] = []
+        near = listing.candidates(root, limit)
+        own = [] if root in near else listing.of_series(search.own, root, limit)
+        paths = list(
+            dict.fromkeys([*near, *(path for path in own if path in search.own or path not in search.foreign)])
+        )
+        evaluated = kinds.evaluate(listing.read(paths))
+        attempt = search._replace(on_warning=skipped.append, own=frozenset(own))
+        for path, fault in evaluated.faults.items():
+            if kinds.has_known_name(path) or path in own or isinstance(fault, Overwritten):
+                attempt.skip(path, fault)
+        newest = _best(root, evaluated, attempt)
+        if len(skipped) < limit:
+            break
+        limit = 4 * len(skipped)
+    for text in skipped[:UNKNOWN_MAX]:
+        search.warn(text)
+    if search.on_warning is not None and root not in near:
+        _name_others(root, evaluated, newest, search)
     if newest is None:
         return None
-    if newest.path != root and newest.path.is_file() and not layouts.has_known_name(newest):
-        search.warn(f"latest_checkpoint returns {newest.path}, because it has the state of an optimizer")
+    if newest.path != root and not kinds.has_known_name(newest.path) and newest.path not in own:
+        search.warn(f"the search for a checkpoint takes {newest.path}, because it has the state of an optimizer")
     if 0 < (ranks := layouts.random_states(newest.path)) < search.world_size:
         search.warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
     return newest
@@ -85,62 +104,90 @@ def was_searched(directory: Path) -> bool:
     return os.path.realpath(directory) in _searched
 
 
-def _candidates(path: Path) -> list[Path]:
-    try:
-        entries = sorted(path.iterdir())
-    except FileNotFoundError:
-        return []
-    except NotADirectoryError:
-        return [path]
-    if deepspeed.model_file(path) is not None or megatron.tracked(path.parent) == path:
-        return [path]
-    if (tracked := megatron.tracked(path)) is not None:  # the later ones are named as incomplete
-        return [tracked, *(it for it in entries if megatron.iteration(it) > megatron.iteration(tracked))]
-    is_one = layouts.is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
-    # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
-    has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-")
-    is_state = layouts.random_states(path) and not any(names.is_numbered(it.name) for it in entries)
-    if is_one and (has_inner or is_state):
-        return [path]
-    found = [entry for entry in entries if layouts.is_candidate(entry)]
-    if is_one and all(it.is_dir() and deepspeed.model_file(it) and not names.is_numbered(it.name) for it in found):
-        return [path]  # DeepSpeed finds a tag without a step by itself
-    for inner in [it for it in entries if names.CONTAINER.fullmatch(it.name) and it.is_dir()]:
-        found = [it for it in found if it != inner] + _candidates(inner)
-    versions = [(int(number[1]), it) for it in entries if (number := names.VERSION.fullmatch(it.name)) and it.is_dir()]
-    for _, version in sorted(versions, reverse=True):  # an earlier one may belong to another training
-        found += (of_version := _candidates(version))
-        if any(map(_is_complete, of_version)):
-            break
-    return found
+def _best(root: Path, evaluated: kinds.Evaluated, search: Search) -> Checkpoint | None:
+    """Return the newest whole save of the best kind. Raises Ambiguous, OSError."""
+    saves = {saved.path: saved for saved in evaluated.saves}
+    for group in _by_worth(root, evaluated.saves, search):
+        loadable = _loadable(_newest_first(group), search)
+        newest, lost = next(loadable, (None, None))
+        if newest is not None and lost is not None:
+            older = next((checkpoint for checkpoint, lacks in loadable if lacks is None), None)
+            newest = _without_random_state(newest, lost, older, search)
+        if newest is not None:
+            if search.needs_path and newest.path != root:
+                _require_one(root, saves[newest.path], group, search)
+            return newest
+        for path, fault in evaluated.faults.items():
+            if isinstance(fault, Overwritten):
+                raise Ambiguous(f"{path} is a mixture of two saves, and there is no other checkpoint: {fault}")
+    return None
 
 
-def _is_complete(path: Path) -> bool:
-    try:
-        layouts.verify(layouts.identify(path), None)
-    except (Incomplete, FileNotFoundError):
-        return False
-    return True
+def _is_own(found: Checkpoint, search: Search) -> bool:
+    return any(path in search.own for path in (found.path, found.path.parent, *found.parts))
 
 
-def _identified(paths: list[Path], search: Search) -> list[Checkpoint]:
-    found = []
-    for path in paths:
-        try:
-            found.append(layouts.identify(path))
-        except (Incomplete, FileNotFoundError) as error:
-            search.skip(path, error)
-    return found
+def _is_in_run(root: Path, found: Checkpoint) -> bool:
+    """Return whether a save is in a folder like `3`, which may name a run of a sweep instead of a step."""
+    folder = found.path if found.parts and found.path not in found.parts else found.path.parent
+    return folder != root and folder.name.isdecimal() and found.position.get("step") != int(folder.name)
+
+
+def _by_worth(root: Path, saves: list[Saved], search: Search) -> Iterator[list[Checkpoint]]:
+    """Yield the saves in groups, each of which counts only if the earlier ones have no whole one."""
+    of: dict[Kind, list[Checkpoint]] = defaultdict(list)
+    for kind, found, _ in saves:
+        is_own = _is_own(found, search)
+        is_neighbour = _is_in_run(root, found) and not {found.path, *found.parts}.isdisjoint(search.foreign)
+        if found.path == root and root.is_file():
+            of[Kind.STATE if kind > Kind.PART else kind].append(found)
+        elif is_own or (kind > Kind.LOOSE and not is_neighbour):
+            of[kind].append(found)
+    named = [it for it in of[Kind.STATE] if kinds.has_known_name(it.path) or _is_own(it, search)]
+    # A script may have begun with a state that has any name.
+    began_ns = min(it.written_ns for it in of[Kind.WEIGHTS]) if len(of[Kind.WEIGHTS]) > 1 else 0
+    unnamed = [it for it in of[Kind.STATE] if it not in named]
+    yield named
+    yield [it for it in unnamed if it.written_ns >= began_ns]
+    plain = [it for it in of[Kind.WEIGHTS] if names.is_plain(it.path.name)]
+    forms = {frozenset(it.content.keys or ()) for it in plain}
+    yield [it for it in of[Kind.WEIGHTS] if not plain or any(form <= set(it.content.keys or ()) for form in forms)]
+    yield of[Kind.SPARE] + [it for it in unnamed if it.written_ns < began_ns]
+    yield [it for it in of[Kind.LOOSE] if not names.is_best(it.path.name)]
+    yield [it for it in of[Kind.LOOSE] if names.is_best(it.path.name)]
+
+
+def _require_one(root: Path, chosen: Saved, group: list[Checkpoint], search: Search) -> None:
+    """Raise Ambiguous if the path of `chosen` would be a guess."""
+    found = chosen.checkpoint
+    if chosen.lacks_path_at(search.world_size):
+        paths = listed([str(path) for path in found.parts or (found.path,)])
+        raise Ambiguous(f"the newest save has a file for each rank or model, and no folder of its own: {paths}")
+    last = max(group, key=lambda it: it.written_ns)
+    is_other_series = all(it.counters and not names.is_plain(it.path.name) for it in (found, last)) and (
+        names.run_words(found.path.name) != names.run_words(last.path.name)
+    )
+    is_behind = (last.position, [*last.counters.values()]) != (found.position, [*found.counters.values()])
+    if (
+        is_other_series
+        and is_behind
+        and _newest_first([last, found])[0] is found
+        and last.written_ns > found.written_ns
+    ):
+        raise Ambiguous(f"{found.path} has the greater step, but {last.path} of another series was written later")
+    if _is_in_run(root, found) and not _is_own(found, search):
+        runs = sorted({str(it.path) for it in group if _is_in_run(root, it)})
+        raise Ambiguous(f"the number of a folder may name a run or a step: {listed(runs)}")
 
 
 def _newest_first(found: list[Checkpoint]) -> list[Checkpoint]:
     """Sort by the steps in names of one form, and then by the steps in the contents. Use the time of writing only if
     these are equal or unknown, because a copy changes it. If contents and times agree, the names do not count, since
     they may be slots that are used in turn."""
-    kinds = [kind for kind in ("epoch", "step") if all(kind in it.position for it in found)]
+    known = [kind for kind in ("stage", "epoch", "step") if all(kind in it.position for it in found)]
 
     def age(it: Checkpoint) -> tuple[list[int], int, bool]:
-        return [it.position[kind] for kind in kinds], it.written_ns, not names.is_best(it.path.name)
+        return [it.position[kind] for kind in known], it.written_ns, not names.is_best(it.path.name)
 
     def place(it: Checkpoint) -> tuple[object, ...]:
         """The content comes first if a name has more than counters: `ckpt_1k` follows `ckpt_500`."""
@@ -172,7 +219,7 @@ def _loadable(checkpoints: list[Checkpoint], search: Search) -> Iterator[tuple[C
             found = True
             yield checkpoint, lost
     if mixed is not None and not found:  # a run from step 0 would overwrite what may be a good copy
-        raise RuntimeError(
+        raise Ambiguous(
             f"{mixed.path} may be a mixture of two saves, and there is no other checkpoint. "
             f"If it is a copy of a complete one, touch {mixed.last_file}. Otherwise remove it."
         )
@@ -197,10 +244,26 @@ def _without_random_state(
     return newest
 
 
-def _name_unknown(root: Path, known: set[Path], chosen: Checkpoint | None, search: Search) -> None:
-    if paths := [str(it) for it in islice(unknown.newer(root, known, chosen), UNKNOWN_MAX)]:
-        result = "finds no checkpoint" if chosen is None else f"returns {chosen.path}"
-        search.warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed(paths)}")
+def _name_others(root: Path, evaluated: kinds.Evaluated, chosen: Checkpoint | None, search: Search) -> None:
+    """Warn of newer saves that the search has no reason to take."""
+    taken = [saved.checkpoint for saved in evaluated.saves if saved.kind > Kind.LOOSE or saved.checkpoint == chosen]
+    known = {*evaluated.faults, *search.foreign, *(path for it in taken for path in (it.path, *it.parts))}
+    known |= {path.parent for path in known if path.parent != root and names.is_numbered(path.parent.name)}
+    with suppress(OSError):
+        newer = (path for path in listing.others(root, known) if _is_newer(path, chosen))
+        others = kinds.evaluate(listing.read(islice(newer, UNKNOWN_MAX)))
+        if paths := [str(saved.path) for saved in others.saves if saved.kind > Kind.PART]:
+            result = "finds no checkpoint" if chosen is None else f"finds the checkpoint {chosen.path}"
+            search.warn(f"the search {result}, and has no reason to take what may be a newer one: {listed(paths)}")
+
+
+def _is_newer(path: Path, chosen: Checkpoint | None) -> bool:
+    if chosen is None:
+        return True
+    counters = names.counters(path.name)
+    if counters and counters.keys() == chosen.counters.keys() and path.parent in chosen.path.parents[:2]:
+        return [*counters.values()] > [*chosen.counters.values()]
+    return path.stat().st_mtime_ns > chosen.written_ns
 
 
 def _log(text: str) -> None:

@@ -7,26 +7,26 @@ necessary, but not sufficient.
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv.api.checkpoints import deepspeed, files, megatron, names
+from rdzv.api.checkpoints.content import Content
 from rdzv.api.checkpoints.files import Incomplete, attribute
 
 TRAINER_STATE = "trainer_state.json"
 ACCELERATE_STATE = "random_states_0.pkl"
 # The file that is written last by Trainer, torch.distributed.checkpoint, Accelerate and DeepSpeed.
-LAST_FILES = (TRAINER_STATE, ".metadata", ACCELERATE_STATE, deepspeed.LATEST)
+LAST_FILES = (TRAINER_STATE, ".metadata", "__0.metadata", ACCELERATE_STATE, deepspeed.LATEST)
+DEPTH = 3  # of a file below its checkpoint, as in checkpoint-5/global_step5/mp_rank_00_model_states.pt
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model\.(safetensors|bin)(\.index\.json)?|pytorch_model_fsdp.*|latest")
+# Accelerate's other files. A hook may write the weights under any name, as in diffusers.
+_BESIDE_WEIGHTS = re.compile(r"(optimizer|scheduler|sampler|scaler|dl_state_dict|random_states|custom_checkpoint).*")
 # Files that are written before the last one, and again in each save.
 _REWRITTEN = re.compile(r".*(\.distcp|_states\.pt)|(pytorch_)?(model|optimizer)(_fsdp)?(_\d+)?\.(safetensors|bin)")
-# The keys under which scripts save their position. A step may count within its epoch, so the epoch is first.
-_POSITION = {
-    "epoch": ("epoch",),
-    "step": ("global_step", "global_steps", "step", "steps", "iter_num", "iteration", "iter"),
-}
 
 
 class Overwritten(Incomplete):
@@ -35,15 +35,15 @@ class Overwritten(Incomplete):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint whose last file exists."""
+    """A file, or a folder whose last file exists."""
 
     path: Path
     last_file: Path
     written_ns: int
     counters: dict[str, int]  # in its name, such as the step; the most significant one is first
-    position: dict[str, int]  # in its content: the epoch and the step, as far as it has them
-    keys: frozenset[object] | None = None  # of the dictionary in its file; None: unknown
-    has_optimizer: bool = False
+    position: dict[str, int]  # the stage, the epoch and the step, as far as its content has them
+    content: Content = field(default_factory=Content)
+    parts: tuple[Path, ...] = ()  # the files of a save that has several, and no row in LAYOUTS
 
 
 @dataclass(frozen=True)
@@ -54,51 +54,42 @@ class LostRandomState:
     save_steps: int
 
 
-def is_candidate(path: Path) -> bool:
-    """Return whether this entry of a directory is a checkpoint, or the beginning of one."""
-    if names.is_temporary(path.name):
-        return False
-    if path.suffix == ".ckpt" or names.is_numbered(path.name):
-        return path.suffix == ".ckpt" or path.is_dir()
-    if path.is_dir():
-        return any((path / name).is_file() for name in LAST_FILES[1:]) or deepspeed.model_file(path) is not None
-    stem = names.stem(path.name)
-    if stem is None or names.is_part(stem):
-        return False
-    try:
-        if path.name.endswith(".tar") and not path.name.endswith((".pth.tar", ".pt.tar")):
-            return names.is_checkpoint(stem) and files.read_torch(path) is not None  # or it is a real archive
-        return names.is_checkpoint(stem) or files.has_optimizer(files.read_torch(path))
-    except (Incomplete, FileNotFoundError):
-        return False
+class _Folder(NamedTuple):
+    """What the check of a layout gets."""
+
+    path: Path
+    entries: list[Path]  # at any depth
+    before: Checkpoint | None
+    world_size: int
 
 
-def identify(path: Path) -> Checkpoint:
-    """Return the checkpoint at this path. It reads at most one file. Raises Incomplete, OSError."""
-    last_file, counters = _last_file(path), names.counters(path.name)
-    position: dict[str, int] = {}
-    content = None
-    if last_file.name not in (*LAST_FILES, megatron.TRACKER):
-        content = files.read_torch(last_file)
-        for kind, keys in _POSITION.items():
-            numbers = [it for key in keys if type(it := attribute(content, key)) is int]
-            position |= {kind: numbers[0]} if numbers else {}
-        if attribute(content, "pytorch-lightning_version") is not None:
-            if attribute(content, "lr_schedulers") is None:
-                raise Incomplete("it has only weights")
-            counters = position = {"step": position.get("step", 0)}
-    return Checkpoint(
-        path,
-        last_file,
-        last_file.stat().st_mtime_ns,
-        counters,
-        position,
-        files.keys(content),
-        files.has_optimizer(content),
-    )
+class Layout(NamedTuple):
+    name: str
+    has_begun: Callable[[Path], bool]  # whether this folder is of this layout, also if its save has not finished
+    last_files: tuple[str, ...]  # one of these patterns is written last
+    check: Callable[[_Folder], LostRandomState | None]  # raises Incomplete, OSError
+    holds_tags: bool = False  # the checkpoints are the folders inside it, unless their names have no step
 
 
-def _last_file(path: Path) -> Path:
+def layout_of(folder: Path) -> Layout | None:
+    """Return the row of this folder. None: it has none, or this is a file."""
+    return next((layout for layout in LAYOUTS if layout.has_begun(folder)), None) if folder.is_dir() else None
+
+
+def folder_of(path: Path) -> Path | None:
+    """Return the folder with a row in LAYOUTS that is this path, or has it. None: the file stands alone."""
+    found = None
+    for depth, folder in enumerate((path, *path.parents)[: DEPTH + 1]):
+        may_be = found is not None or depth < 2 or names.is_numbered(folder.name)
+        if may_be and (layout := layout_of(folder)) is not None and not layout.holds_tags:
+            found = folder
+        elif found is not None:
+            break
+    return found
+
+
+def last_file(path: Path) -> Path:
+    """Return the file whose existence shows that this save has finished. Raises Incomplete, OSError."""
     if not path.is_dir():
         return path
     if (tracked := megatron.tracked(path.parent)) is not None:
@@ -108,17 +99,33 @@ def _last_file(path: Path) -> Path:
             return path.parent / megatron.TRACKER
     if (model := deepspeed.model_file(path)) is not None:
         return path.parent / deepspeed.LATEST if deepspeed.latest_tag(path.parent) == path else model
-    last: tuple[str, ...] = LAST_FILES
-    if path.suffix == ".ckpt":  # Lightning writes meta.pt after the shards
-        last = ("meta.pt", deepspeed.LATEST)
-    elif (path / "training_args.bin").exists():
-        last = (TRAINER_STATE,)
-    for name in last:
-        if (path / name).is_file():
-            return path / name
-    raise Incomplete(
-        f"it has no {last[0]}" if last is not LAST_FILES else "its save did not finish, or its layout is unknown"
-    )
+    if (layout := layout_of(path)) is None:
+        raise Incomplete("its save did not finish, or its layout is unknown")
+    for pattern in layout.last_files:
+        if found := [file for file in path.glob(pattern) if file.is_file()]:
+            return max(found, key=lambda file: file.stat().st_mtime_ns)
+    raise Incomplete(f"it has no {layout.last_files[0]}")
+
+
+def read_content(path: Path) -> Content:
+    """Return what a file holds, or the last file of a folder. Raises Incomplete, OSError."""
+    last = last_file(path)
+    return Content() if last.name in (*LAST_FILES, megatron.TRACKER) else files.read_content(last)
+
+
+def identify(path: Path, content: Content | None = None) -> Checkpoint:
+    """Return the checkpoint at this path. It reads one file, unless it gets the `content`. Raises Incomplete,
+    OSError."""
+    if content is None:
+        content = read_content(path)
+        if content.is_lightning and not content.has_optimizer:
+            raise Incomplete("it has only weights")
+    last, counters = last_file(path), names.counters(path.name)
+    numbers = {"stage": names.stage(path.name), "epoch": content.epoch, "step": content.step}
+    position = {kind: number for kind, number in numbers.items() if number is not None}
+    if content.is_lightning:
+        counters = position = {"step": content.step or 0}
+    return Checkpoint(path, last, last.stat().st_mtime_ns, counters, position, content)
 
 
 def verify(checkpoint: Checkpoint, before: Checkpoint | None, world_size: int = 0) -> LostRandomState | None:
@@ -129,21 +136,40 @@ def verify(checkpoint: Checkpoint, before: Checkpoint | None, world_size: int = 
         _verify_companions(folder)
         return None
     paths = list(_walk(folder))
+    if checkpoint.parts or (layout := layout_of(folder)) is None:
+        _check_all(list(checkpoint.parts) or paths)
+        if before is not None and before.parts and names.counters(folder.name):
+            _require_all(folder, list(checkpoint.parts), before.path, list(before.parts), world_size)
+        return None
     if (folder / deepspeed.LATEST).is_file() or deepspeed.model_file(folder) is not None:
         tag = deepspeed.latest_tag(folder) or folder
         deepspeed.check_tag(tag)
         paths = [it for it in paths if it.parent == tag or it.parent == folder or not deepspeed.model_file(it.parent)]
-    if checkpoint.last_file.name == TRAINER_STATE:
-        return _verify_trainer(folder, paths)
-    _check_all(paths)
-    if checkpoint.last_file.name == "meta.pt":
-        (folder / ".metadata").stat()
-    if checkpoint.last_file.name == ACCELERATE_STATE:
-        _verify_accelerate(folder, before, world_size)
+    lost = layout.check(_Folder(folder, paths, before, world_size))
     # A folder with the step in its name holds one step only. Times do not count there, because a copy changes them.
-    if not names.counters(folder.resolve().name) and not checkpoint.last_file.name.endswith("_states.pt"):
+    is_rewritten = not names.counters(folder.resolve().name) and checkpoint.last_file.name != TRAINER_STATE
+    if is_rewritten and not checkpoint.last_file.name.endswith(("_states.pt", "__0.metadata")):
         _check_times(checkpoint, paths)
-    return None
+    return lost
+
+
+def _require_all(folder: Path, own: list[Path], earlier: Path, others: list[Path], world_size: int) -> None:
+    """Check that a folder has what the one before it has. It may have fewer ranks if the job has shrunk to those."""
+    if names.without_counters(folder.name) != names.without_counters(earlier.name):
+        return
+    present = {re.sub(r"\d+", "", name) if not names.is_shard(name) else name for name in _relative(own, folder)}
+    shards = Counter(names.pattern(name) for name in present if names.is_shard(name))
+    for name in _relative(others, earlier):
+        if not names.is_shard(name):
+            is_missing = re.sub(r"\d+", "", name) not in present
+        else:
+            is_missing = name not in present and shards[names.pattern(name)] != (world_size or -1)
+        if is_missing:
+            raise Incomplete(f"{earlier.name} has {name}, and this one does not")
+
+
+def _relative(paths: list[Path], folder: Path) -> list[str]:
+    return [names.without_counters(str(path.relative_to(folder))) for path in paths if path.is_relative_to(folder)]
 
 
 def _check_times(checkpoint: Checkpoint, paths: list[Path]) -> None:
@@ -171,44 +197,45 @@ def _verify_companions(path: Path) -> None:
                 raise Incomplete(f"earlier steps have {series}, and this one does not")
 
 
-def without_side_files(found: list[Checkpoint]) -> list[Checkpoint]:
-    """Leave out the files whose names prove little, unless their content is like that of the other checkpoints. Scripts
-    also save weights alone, predictions, and the model that they began with."""
-    named = [it for it in found if it.path.is_dir() or has_known_name(it)]
-    # A whole state counts only if the script writes it during the series of the others. It may have begun with it.
-    others_ns = sorted(it.written_ns for it in named if not it.has_optimizer)
-    has_whole_state = len(others_ns) > 1 and any(it.has_optimizer and it.written_ns > others_ns[-2] for it in named)
-
-    def is_sure(it: Checkpoint) -> bool:
-        """A script may write `epoch_3.pt` with only the weights beside `last.pt`."""
-        may_be_whole = it.keys is None or bool(it.position) or not has_whole_state
-        return it.path.is_dir() or it.has_optimizer or (names.is_plain(it.path.name) and may_be_whole)
-
-    sure = list(filter(is_sure, named))
-
-    def is_alike(it: Checkpoint) -> bool:
-        return it.keys != frozenset() and (
-            not sure or any(it.keys and other.keys and other.keys <= it.keys for other in sure)
-        )
-
-    return [it for it in named if it in sure or is_alike(it)] or [it for it in found if it.has_optimizer]
-
-
-def has_known_name(checkpoint: Checkpoint) -> bool:
-    """Return whether a file is a checkpoint by its name, and not only by its content."""
-    name = checkpoint.path.name
-    return names.is_plain(name) or names.is_checkpoint(names.stem(name) or "")
-
-
 def random_states(folder: Path) -> int:
     """Return the number of ranks that have written to a folder of Accelerate. 0: it is another one."""
     return len(list(folder.glob("random_states_*.pkl")))
 
 
-def _verify_accelerate(folder: Path, before: Checkpoint | None, world_size: int) -> None:
+def _check_files(found: _Folder) -> None:
+    _check_all(found.entries)
+
+
+def _check_lightning(found: _Folder) -> None:
+    _check_all(found.entries)
+    if (found.path / "meta.pt").is_file():
+        (found.path / ".metadata").stat()
+
+
+def _check_shards(found: _Folder) -> None:
+    """Without collectives each rank writes its own metadata, and no file has the number of ranks."""
+    _check_all(found.entries)
+    ranks = len(list(found.path.glob("__*.metadata")))
+    if ranks and found.before is not None and ranks != found.world_size:
+        ranks = max(ranks, len(list(found.before.path.glob("__*.metadata"))))
+    for rank in range(ranks):
+        (found.path / f"__{rank}.metadata").stat()
+
+
+def _check_inner_shards(found: _Folder) -> None:
+    _check_all(found.entries)
+    if (before := found.before) is not None:
+        own, others = (list(folder.glob("*/.metadata")) for folder in (found.path, before.path))
+        _require_all(found.path, own, before.path, others, found.world_size)
+
+
+def _check_accelerate(found: _Folder) -> None:
     """Each rank writes its random state last. No file has the number of ranks, so a smaller one than in the checkpoint
     before counts as a loss, unless the job has this size now."""
-    if not any(_WEIGHTS.fullmatch(it.name) for it in folder.iterdir()):
+    folder, paths, before, world_size = found
+    _check_all(paths)
+    others = (it for it in paths if not _BESIDE_WEIGHTS.fullmatch(it.name))
+    if not any(_WEIGHTS.fullmatch(it.name) or it.suffix in (".safetensors", ".bin", ".pt", ".pth") for it in others):
         raise Incomplete("it has no weights")
     ranks = max(random_states(folder), _sharding_ranks(folder))
     if before is not None and ranks != world_size:
@@ -231,13 +258,19 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 
 def _check_all(paths: list[Path]) -> None:
-    shard_folders = {path.parent for path in paths if path.suffix == ".distcp"}
-    for path in sorted({*paths, *(folder / ".metadata" for folder in shard_folders)}):
+    without_collectives = {path.parent for path in paths if path.suffix == ".metadata"}
+    indexes = {
+        path.with_name(f"{path.name.rpartition('_')[0] if path.parent in without_collectives else ''}.metadata")
+        for path in paths
+        if path.suffix == ".distcp"
+    }
+    for path in sorted({*paths, *indexes}):
         if not path.is_dir():
             files.check(path)
 
 
-def _verify_trainer(folder: Path, paths: list[Path]) -> LostRandomState | None:
+def _check_trainer(found: _Folder) -> LostRandomState | None:
+    folder, paths = found.path, found.entries
     state = files.read_json(folder / TRAINER_STATE)
     rng_states = [path for path in paths if path.name.startswith("rng_state")]
     _check_all([path for path in paths if not path.name.startswith("rng_state")])
@@ -270,3 +303,60 @@ def _is_whole(path: Path) -> bool:
     except (Incomplete, FileNotFoundError):
         return False
     return True
+
+
+def _has(folder: Path, *patterns: str) -> bool:
+    return any(any(folder.glob(pattern)) if "*" in pattern else (folder / pattern).exists() for pattern in patterns)
+
+
+def _is_of_trainer(folder: Path) -> bool:
+    """Its output folder, and that of an exported model, have some of these files too."""
+    has_state = _has(folder, "optimizer.pt", "scheduler.pt", deepspeed.LATEST, ".metadata", ACCELERATE_STATE)
+    if _has(folder, TRAINER_STATE, "training_args.bin"):
+        return has_state or names.is_numbered(folder.name)
+    is_named = re.fullmatch(r"checkpoint-\d+", folder.name) is not None
+    return is_named and _has(folder, "rng_state_0.pth") and not _has(folder, ACCELERATE_STATE)
+
+
+def _is_of_megatron(folder: Path) -> bool:
+    is_tracked = megatron.tracked(folder.parent) is not None
+    if megatron.iteration(folder):
+        return is_tracked or _has(folder, "mp_rank_*")
+    return is_tracked and folder.name == "release"
+
+
+# The first row that fits counts. `last_file` knows the files that Megatron-LM and DeepSpeed write beside a folder.
+LAYOUTS = (
+    Layout("Megatron-LM", _is_of_megatron, (".metadata",), _check_files),
+    Layout("DeepSpeed", lambda it: _has(it, "*mp_rank_*_states.pt"), ("*_model_states.pt",), _check_files),
+    Layout("Lightning", lambda it: it.suffix == ".ckpt", ("meta.pt", deepspeed.LATEST), _check_lightning),
+    Layout("Trainer", _is_of_trainer, (TRAINER_STATE,), _check_trainer),
+    Layout(
+        "torch.distributed.checkpoint",
+        lambda it: _has(it, ".metadata", "__0.metadata", "__0_0.distcp"),
+        (".metadata", "__0.metadata"),
+        _check_shards,
+    ),
+    Layout(
+        "Accelerate",
+        lambda it: _has(it, ACCELERATE_STATE, "optimizer.bin", "pytorch_model_fsdp_0"),
+        (ACCELERATE_STATE,),
+        _check_accelerate,
+    ),
+    Layout(
+        "DeepSpeed's tags",
+        lambda it: (it / deepspeed.LATEST).is_file(),
+        (deepspeed.LATEST,),
+        _check_files,
+        holds_tags=True,
+    ),
+    Layout(
+        "torch.distributed.checkpoint, in parts",
+        lambda it: (
+            names.is_step_folder(it.name)
+            and any(not names.counters(shard.parent.name) for shard in it.glob("*/__0_0.distcp"))
+        ),
+        ("*/.metadata",),
+        _check_inner_shards,
+    ),
+)

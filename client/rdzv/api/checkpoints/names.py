@@ -9,11 +9,23 @@ _COUNTER = r"(epoch|step|iter|iteration|checkpoint|ckpt|^)[-_=]?(\d+)"
 _TEMPORARY = re.compile(r"^\.|^tmp[-_.]|[-_.]tmp($|\.)|^lost\+found$")
 _CHECKPOINT_WORDS = {"checkpoint", "ckpt", "chkpt", "snapshot", "last", "latest", "resume"}
 _COMPANION_WORDS = {"optim", "optimizer", "opt", "scheduler", "scaler"}
-# These hold a part of a state. timm resumes its "recovery" files as if their epoch had ended.
-_PART_WORDS = _COMPANION_WORDS | {"rank", "shard", "ema", "rng", "recovery"}
+_AVERAGE_WORDS = {"ema", "swa", "avg", "average", "averaged"}
+_START_WORDS = {"pretrain", "pretrained", "init", "initial"}
+# No training goes on from these. timm would resume its "recovery" files as if their epoch had ended.
+_DUMP_WORDS = {"nan", "recovery"}
+_DATA = re.compile(r"pred|embed|feat|logit|sample|activation|cache")
+_RESULT = re.compile(r"output|result|metric|score|eval")  # as the name of a folder, these may have checkpoints
+_SHARD = re.compile(r"(?<![a-z])(rank|shard)[-_=]?\d+|\d+-of-\d+")
+_RANK = re.compile(r"((?<![a-z])rank[-_=]?)\d+")
+# The folder of a checkpoint may be the script's output folder, where it writes logs and settings.
+_TEXT = re.compile(r"(\.(log|out|txt|csv|jsonl|ya?ml|md|py)|(args|arguments|config|params|results)\.json)$")
 # Frameworks put their checkpoints into these folders, below the one that the script names.
-CONTAINER = re.compile(r"checkpoints?|ckpts?|lightning_logs")
+CONTAINER = re.compile(r"checkpoints?|ckpts?|lightning_logs|recipe_state")
 VERSION = re.compile(r"version_(\d+)")  # Lightning makes one for each run, and so for each round
+
+
+class Ambiguous(RuntimeError):
+    """There is a checkpoint, but any choice would be a guess. The text names the candidates."""
 
 
 def is_temporary(name: str) -> bool:
@@ -40,12 +52,59 @@ def is_numbered(name: str) -> bool:
     return re.fullmatch(rf"((checkpoint|ckpt|global)[-_])?({_COUNTER}(?!\d)[-_]?)+", name) is not None
 
 
-def is_part(name: str) -> bool:
-    return not _PART_WORDS.isdisjoint(_words(name))
+def is_step_folder(name: str) -> bool:
+    """Return whether a folder with this name holds one save. A bare number may also name a run."""
+    return is_numbered(name) and any(counters(name))
 
 
-def is_recovery(name: str) -> bool:
-    return "recovery" in _words(name)
+def is_last(name: str) -> bool:
+    """Return whether a folder has a name like `last` or `checkpoint-latest`."""
+    return bool(_words(name)) and _words(name) <= _CHECKPOINT_WORDS
+
+
+def is_shard(name: str) -> bool:
+    """Return whether this is one of several files or folders for the same step, like `rank3.pt`."""
+    return _SHARD.search(name.lower()) is not None
+
+
+def is_text(path: str) -> bool:
+    return _TEXT.search(path) is not None
+
+
+def is_dump(name: str) -> bool:
+    return not _DUMP_WORDS.isdisjoint(_words(re.sub(r"(=|loss[-_]?)nan", "", name)))  # not the value of a metric
+
+
+def is_average(name: str) -> bool:
+    return not _AVERAGE_WORDS.isdisjoint(_words(re.sub(r"avg[-_]?\w*(=|loss|reward|acc)", "", name)))  # nor its name
+
+
+def is_aside(name: str) -> bool:
+    """Return whether a state with this name is written beside the regular ones, if the script has others."""
+    is_start = not _START_WORDS.isdisjoint(_words(name)) and not counters(name)
+    return is_start or is_average(name) or "debug" in _words(name) or (is_best(name) and not name.endswith(".ckpt"))
+
+
+def is_data(folder: str, name: str) -> bool:
+    """Return whether these names are those of predictions, embeddings or a cache."""
+    return bool(_DATA.search(f"{folder}/{name}".lower()) or _RESULT.search(name.lower()))
+
+
+def stage(name: str) -> int | None:
+    """Return the number of a part of the training in which the epochs begin again."""
+    found = re.search(r"(?<![a-z])(?:stage|phase|fold)[-_=]?(\d+)", name.lower())
+    return int(found[1]) if found else None
+
+
+def number(name: str) -> int | None:
+    """Return the number that the files of one save share."""
+    found = series(_SHARD.sub("", name.lower()).partition(".safetensors")[0].removesuffix(".bin") + ".pt")
+    return None if found is None else found[1]
+
+
+def run_words(name: str) -> set[str]:
+    """Return the words that distinguish one series of checkpoints from another."""
+    return _words(stem(name) or name) - _CHECKPOINT_WORDS - {"epoch", "step", "iter", "iteration", "model"}
 
 
 def is_best(name: str) -> bool:
@@ -56,7 +115,7 @@ def is_checkpoint(name: str) -> bool:
     """Return whether scripts give this name to what they resume from. `name` has no suffix."""
     has_counter = is_numbered(name) or any(counters(name))  # not a name that only begins with a number
     is_named = has_counter or not _CHECKPOINT_WORDS.isdisjoint(_words(name))
-    return is_named and not is_part(name) and not is_best(name)
+    return is_named and not (is_companion(name) or is_shard(name) or is_best(name) or "rng" in _words(name))
 
 
 def is_plain(name: str) -> bool:
@@ -66,7 +125,7 @@ def is_plain(name: str) -> bool:
 
 def is_companion(name: str) -> bool:
     """Return whether a file like `optim_2000.pt` belongs to another one with the same number."""
-    return not _COMPANION_WORDS.isdisjoint(_words(name))
+    return not _COMPANION_WORDS.isdisjoint(_words(re.sub(r"opt-[\d.]+[mb]", "", name)))  # OPT is a model
 
 
 def series(name: str) -> tuple[str, int] | None:
@@ -82,3 +141,20 @@ def series(name: str) -> tuple[str, int] | None:
 def without_counters(path: str) -> str:
     """Return the path with `*` for each step or epoch, so that it is equal for the checkpoints of one series."""
     return re.sub(r"((?:epoch|step|iter|iteration|checkpoint|ckpt)[-_=]?)\d+", r"\1*", path)
+
+
+def pattern(path: str) -> str:
+    """Return the path with `*` for each step, epoch and rank."""
+    return without_ranks(without_counters(path))
+
+
+def without_ranks(path: str) -> str:
+    return _RANK.sub(r"\1*", path)
+
+
+def step(path: str) -> int | None:
+    """Return the step or the epoch in the last part of a path that names one."""
+    for part in reversed(path.split("/")[-3:]):
+        if numbers := [number for kind, number in counters(part).items() if kind]:
+            return numbers[-1]
+    return None

@@ -1,26 +1,26 @@
-"""Find the checkpoints among the files that a worker has written, and the fault of one that it cannot load.
+"""Find the saves among the files that a worker has written.
 
-The launcher calls this in a thread, because each function blocks. It reads at most the outline of a file.
+The launcher calls this in a thread, because each function blocks. It opens no file of a save, since NFS does not let
+the script remove a folder with an open file. The worker has sent what each file holds.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from rdzv.api.checkpoints import deepspeed, files, layouts, megatron, names
-from rdzv.api.checkpoints.files import Incomplete
+from rdzv.api.checkpoints import deepspeed, kinds, layouts, names
+from rdzv.api.checkpoints.content import Content
+from rdzv.api.checkpoints.kinds import Kind, Saved
 
-DEPTH = 3  # of a file below its checkpoint, as in checkpoint-5/global_step5/mp_rank_00_model_states.pt
-ENTRIES_MAX = 2000  # in which a renamed file is searched
-OUTLINE_BYTES_MAX = 16 << 20  # a larger pickle holds arrays, and would take the launcher's memory
-_SIDE_FILE = re.compile(r"pred|cache|embed|feat|logit|sample|output|result|metric|score|eval|activation")
+STATS_MAX = 2000  # in the search for a renamed file, if the listing of its folder has no inodes
+_PUBLISHED = re.compile(r"/\.([^/]+)\.[0-9a-f]{8}\.tmp/\1(?=/|$)")  # see rdzv.publish
 
 
 class Written(NamedTuple):
@@ -30,139 +30,96 @@ class Written(NamedTuple):
     inode: int = 0
     folder_inode: int = 0
     is_sharded: bool = False
+    content: Content = Content()
+    size: int = 0  # of the buffer that the script may be writing to it; 0: a call has written it
+    before_ns: int = 0  # its time before the call; 0: it did not exist
+    has_failed: bool = False
 
 
 class Found(NamedTuple):
-    checkpoints: tuple[str, ...] = ()
+    saves: tuple[Saved, ...] = ()  # the best one first
     is_unfinished: bool = False  # a name is still temporary, or a layout lacks its last file
-    step: int | None = None  # by the name of the first checkpoint
+    torn: tuple[str, ...] = ()  # what a failed call has changed
+
+    @property
+    def may_be_checkpoint(self) -> bool:
+        """Whether these files may belong to a state. A script can write any number of other ones, also with weights."""
+        named = (it.kind is not Kind.LOOSE or it.checkpoint.parts or it.checkpoint.counters for it in self.saves)
+        return self.is_unfinished or any(named)
 
 
 def inspect(written: Sequence[Written]) -> Found:
     """Return what the files of one save are by now."""
-    checkpoints: dict[Path, None] = {}
-    loose: list[Path] = []
+    entries: dict[Path, Content | Exception] = {}
+    sharded: dict[Path, Saved] = {}
+    torn: list[Path] = []
+    short: list[Path] = []
     is_unfinished = False
+    beside = cache(lambda folder: layouts.folder_of(folder / "any file"))  # it lists folders, which may be large
     for file in written:
         with suppress(OSError, ValueError):
             for path in _present_names(file):
-                folder = folder_of(path)
-                if names.is_temporary(path.name) or (_is_staging(path.parent) and folder != path):
+                folder, stat = layouts.folder_of(path) if path.is_dir() else beside(path.parent), path.stat()
+                is_changed = stat.st_mtime_ns != file.before_ns or file.is_sharded
+                if _is_temporary(path, folder):
                     is_unfinished = True
+                elif file.has_failed:
+                    is_worth = file.content.has_optimizer or file.content.has_weights or kinds.has_known_name(path)
+                    torn += [folder or path] if is_changed and (is_worth or folder) else []
+                elif file.size and (stat.st_size != file.size or not is_changed):
+                    short += [path] if stat.st_size < file.size or not is_changed else []
+                elif file.is_sharded and folder in (None, path):  # the call has waited for all ranks
+                    found = layouts.Checkpoint(path, path, stat.st_mtime_ns, names.counters(path.name), {})
+                    sharded[path] = Saved(Kind.SPARE if names.is_average(path.name) else Kind.STATE, found)
                 elif folder is None:
-                    loose.append(path)
-                elif (file.is_sharded and folder == path) or _is_finished(folder):
-                    checkpoints[folder] = None
+                    entries[path] = file.content
+                elif deepspeed.model_file(folder) is None or deepspeed.latest_tag(folder.parent) in (None, folder):
+                    entries[folder] = Content()
                 else:
                     is_unfinished = True
-    checkpoints |= dict.fromkeys(_checkpoints_among(list(dict.fromkeys(loose))))
-    counters = names.counters(next(iter(checkpoints)).name) if checkpoints else {}
-    step = next((counters[kind] for kind in ("step", "iter", "iteration") if kind in counters), None)
-    return Found(tuple(map(str, checkpoints)), is_unfinished, step)
+    evaluated = kinds.Evaluated([], {})
+    with suppress(OSError, ValueError):
+        evaluated = kinds.evaluate({path: content for path, content in entries.items() if path not in torn})
+    # The script may write other files after its buffer, such as one with the name of the checkpoint.
+    short = [path for path in short if path not in entries and (names.stem(path.name) or not entries)]
+    torn += [path for path in short if names.stem(path.name)]
+    saves = sorted([*sharded.values(), *evaluated.saves], key=lambda saved: (-saved.kind, saved.path.name))
+    return Found(tuple(saves), is_unfinished or bool(short or evaluated.faults), tuple(map(str, torn)))
 
 
-def folder_of(path: Path) -> Path | None:
-    """Return the folder of a known layout that is this path, or has it. None: the file stands alone."""
-    found = None
-    for folder in islice((path, *path.parents), DEPTH + 1):
-        if _has_layout(folder):
-            found = folder
-        elif found is not None or (folder != path and not folder.name.startswith("mp_rank")):
-            break
-    return found
-
-
-def fault_of(checkpoint: Path) -> str:
-    """Return why this checkpoint cannot be loaded. Empty: it is whole. Raises OSError."""
-    try:
-        if checkpoint.is_dir():
-            layouts.verify(layouts.identify(checkpoint), None)
-        elif checkpoint.suffix == ".safetensors":
-            files.check_safetensors(checkpoint)
-        else:
-            _outline(checkpoint)
-    except Incomplete as error:
-        return str(error)
-    except FileNotFoundError as error:
-        return f"{Path(error.filename).name} is missing"
-    return ""
-
-
-def _has_layout(folder: Path) -> bool:
-    if not folder.is_dir():
-        return False
-    has_shards = (folder / ".metadata").is_file() or (folder / "__0_0.distcp").exists()
-    has_states = (folder / layouts.ACCELERATE_STATE).is_file() or deepspeed.model_file(folder) is not None
-    return has_shards or has_states or _is_named_layout(folder) or megatron.iteration(folder) > 0
-
-
-def _is_named_layout(folder: Path) -> bool:
-    """A script's own folders may have Trainer's names, so a file of Transformers or Accelerate must be there too."""
-    if folder.suffix == ".ckpt":
-        return folder.is_dir()
-    if not re.fullmatch(r"checkpoint[-_]\d+", folder.name):
-        return False
-    signs = ("training_args.bin", layouts.TRAINER_STATE, "model.safetensors", "pytorch_model_fsdp_0", "optimizer.bin")
-    return any((folder / name).exists() for name in (*signs, "adapter_config.json", "rng_state_0.pth"))
-
-
-def _is_finished(folder: Path) -> bool:
-    """Only the last file is checked. Each node of a job asks, and a sharded checkpoint has files of each."""
-    try:
-        layouts.identify(folder)
-    except (Incomplete, FileNotFoundError):
-        return False
-    tag = deepspeed.latest_tag(folder.parent) if deepspeed.model_file(folder) is not None else None
-    return tag in (None, folder)
-
-
-def _is_staging(folder: Path) -> bool:
-    """Return whether the folder will be renamed. A script may well keep its checkpoints in /tmp/tmp_x or in .cache."""
-    name = folder.name
-    return names.is_temporary(name) and names.is_checkpoint(re.sub(r"^\.?tmp|tmp$", "", name).strip("-_."))
+def _is_temporary(path: Path, folder: Path | None) -> bool:
+    """Return whether it will be renamed. A script may well keep its checkpoints in /tmp/tmp_x or in .cache."""
+    if names.is_temporary(path.name) or _PUBLISHED.search(str(path)):
+        return True
+    name = path.parent.name
+    is_staging = names.is_temporary(name) and names.is_checkpoint(re.sub(r"^\.?tmp|tmp$", "", name).strip("-_."))
+    return is_staging and folder != path
 
 
 def _present_names(file: Written) -> list[Path]:
     """Return the names that the file has now, after a rename of itself or of its folder."""
     if not file.path:
         return []
-    path = Path(file.path)
+    path, published = Path(file.path), Path(_PUBLISHED.sub(r"/\1", file.path))
     if path.exists():
-        return [path] if path.is_file() or path.is_dir() else []  # a read from a pipe would take the script's data
+        return [path] if path.is_file() or path.is_dir() else []
+    if published != path:  # after an exception, the final name has the earlier file
+        is_moved = published.stat().st_ino == file.inode or published.stat().st_size == file.size > 0
+        return [published] if is_moved else []
     if not path.parent.is_dir():
-        return [folder / path.name for folder in _with_inode(path.parent.parent, file.folder_inode)]
-    return list(_with_inode(path.parent, file.inode)) or list(_with_inode(path.parent.parent, file.inode))
+        moved = [folder / path.name for folder in _with_inode(path.parent.parent, file.folder_inode)]
+        return moved or _with_inode(path.parent.parent, file.inode)
+    return _with_inode(path.parent, file.inode) or _with_inode(path.parent.parent, file.inode)
 
 
-def _with_inode(folder: Path, inode: int) -> Iterator[Path]:
+def _with_inode(folder: Path, inode: int) -> list[Path]:
+    if not inode:
+        return []
     with os.scandir(folder) as entries:
-        for entry in islice(entries, ENTRIES_MAX):
+        if found := [Path(entry.path) for entry in entries if entry.inode() == inode]:
+            return found
+    with os.scandir(folder) as entries:
+        for entry in islice(entries, STATS_MAX):
             with suppress(FileNotFoundError):
-                if entry.stat(follow_symlinks=False).st_ino == inode:
-                    yield Path(entry.path)
-
-
-def _checkpoints_among(paths: list[Path]) -> list[Path]:
-    """A state to resume from has that of an optimizer, in its own file or in one beside it. Without one, the name must
-    show a checkpoint, and the content must not be a bare tensor."""
-    outlines = {}
-    for path in paths:
-        with suppress(OSError, Incomplete):  # the next save may have begun
-            outlines[path] = None if path.suffix == ".safetensors" else _outline(path)
-    has_companion = any(files.attribute(outline, "param_groups") is not None for outline in outlines.values())
-    found = []
-    for path in paths:
-        outline, stem = outlines.get(path), names.stem(path.name) or path.stem
-        is_side_file = names.is_best(stem) or _SIDE_FILE.search(stem.lower()) or files.keys(outline) == frozenset()
-        is_named = path.suffix == ".ckpt" or (names.is_checkpoint(stem) and not stem.isdecimal())
-        if files.has_optimizer(outline) or (not is_side_file and (is_named or has_companion)):
-            found.append(path)
-    return sorted(found, key=lambda path: (names.is_best(path.name), names.is_companion(path.name), path.name))
-
-
-def _outline(path: Path) -> object:
-    """Return what `files.read_torch` does. None: it is too large to read."""
-    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
-        if any(entry.file_size > OUTLINE_BYTES_MAX for entry in archive.infolist() if entry.filename.endswith(".pkl")):
-            return None
-    return files.read_torch(path)
+                found += [Path(entry.path)] if entry.stat(follow_symlinks=False).st_ino == inode else []
+    return found

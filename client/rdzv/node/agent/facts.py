@@ -250,6 +250,7 @@ class SavesSeen(Struct, frozen=True, kw_only=True):
     is_saving: bool = False  # a worker is in the middle of a save that moves
     is_long: bool = False  # that save is worth a report to the other nodes
     has_stepped: bool = False
+    counts_steps: bool = False  # a step of its workers would be seen
     is_plain: bool = False  # they train, and only the script's own checkpoints keep their state
     unsaved: Unsaved | None = None  # as in AtStake
 

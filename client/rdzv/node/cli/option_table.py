@@ -309,7 +309,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "resume-args",
             "WORDS",
-            "append these to the script's arguments if --checkpoint-dir has a checkpoint, with its path for {}",
+            "append these to the script's arguments if --checkpoint-dir has a checkpoint, with its path for {} and its "
+            "folder for {folder}",
             as_words,
             ours=True,
         ),

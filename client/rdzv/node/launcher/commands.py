@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv.node.agent import facts, orders
-from rdzv.node.agent.work import checkpoints
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
 from rdzv.node.processes import facts as process_facts
@@ -31,7 +30,6 @@ class WorkerCommands:
         desired_state = agent.desired_state
         if (group := agent.worker_group) is not None:
             workers.expect(group.verdict)
-        workers.is_guarded = checkpoints.is_guarded(agent, order.assignment)
         try:
             commands = await workers.commands(
                 order,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from rdzv.api.checkpoints.names import Ambiguous
 from rdzv.compat import debug_log
 from rdzv.node import messages
 from rdzv.node.agent import facts, orders
@@ -47,7 +48,8 @@ from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import CHECKPOINT, Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
-from rendezvousd.common.model import MISTAKE, WorkerGroupPhase
+from rendezvousd.common.model import MISTAKE, NO_RESUME, WorkerGroupPhase
+from rendezvousd.common.text import one_line
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
@@ -161,6 +163,7 @@ class Launcher(NodeDriver):
         await self._parts.checks.end()
         await self._end_survivors()
         notes = await self._end_rescues()
+        await self._parts.saves.flush()
         if self._exit.result().code:  # otherwise the last line has it
             notes += [*lost_steps(self._agent), *self._parts.saves.last_lines()]
         self._console.end_wait()
@@ -360,13 +363,16 @@ class Launcher(NodeDriver):
                     return  # the reason has its own fact
                 self._parts.stores.begin_round(seat.master_offer_id)
                 self._parts.watcher.prepare_round()
-                self._parts.saves.begin_round(is_guarded=self._parts.workers.is_guarded)
+                self._parts.saves.begin_round()
                 self._parts.workers.continue_round(seat.round_uid)
                 await self._parts.supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._parts.workers.torch_events.started(seat)
                 self._parts.service.begin_round(seat, self._parts.supervisor, self._parts.logs.last_lines)
             except MacroError as error:
                 self._apply(facts.SpawnFailed(round_uid=seat.round_uid, local_rank=0, text=str(error), kind=MISTAKE))
+            except Ambiguous as error:
+                text = one_line(str(error))
+                self._apply(facts.SpawnFailed(round_uid=seat.round_uid, local_rank=0, text=text, kind=NO_RESUME))
             except process_facts.WorkerSpawnError as failed:
                 fact = facts.SpawnFailed(round_uid=seat.round_uid, local_rank=failed.local_rank, text=failed.text)
                 self._apply(fact)

@@ -305,11 +305,13 @@ class LauncherParts:
         return Saves(self._node.options, workers.pages, pids, self._node.agent, self._node.apply, self._node.inform)
 
     async def _before_round(self, seat: model.Assignment) -> tuple[str, ...]:
-        """Take the compile cache, read the script, and return the words of --resume-args for these workers."""
+        """Take the compile cache, read the script, set the guard, and return the words of --resume-args."""
         from rdzv.node.launcher.resume_args import ResumeArgs
 
         resume = ResumeArgs(self._node.options, self._node.agent, self._node.apply, self._node.inform, self._node.warn)
         words = await resume.for_round(seat)
+        assert self.workers is not None
+        self.workers.is_guarded = self.saves.prepare_guard(seat)
         if self.cache is not None:
             await self.cache.before_round(self._node.agent())
         self.script.read(older_than_s=FRESH_S)

@@ -6,28 +6,35 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from rdzv.api.checkpoints import latest, layouts, unknown
-from rdzv.net.run_blocking import SLOW_S, run_slow
+from rdzv.api.checkpoints import latest, names, record
+from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
 from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.agent.model import Assignment
 from rdzv.node.agent.state import Agent
+from rdzv.node.agent.work import resumes
+from rdzv.node.agent.work.resumes import FOLDER, PLACE
 from rdzv.node.cli.options import Options
+from rdzv.node.launcher.watch.save_log import this_job
 from rendezvousd.common.checkpoints import Checkpoints, describe
 from rendezvousd.common.text import one_line
 
-PLACE = "{}"
 POLL_S = 0.01
-UNKNOWN_LAYOUT = (
-    "the round does not start from nothing, because {path} has the state of a training, in a layout that "
-    "--checkpoint-dir does not know. Save one file with a name like step-100.pt, or let the script find its checkpoint "
-    "and give --resume-args no {{}}. To begin again, remove that state"
-)
+_PLACES = re.compile(f"{re.escape(PLACE)}|{re.escape(FOLDER)}")
+
+
+class Choice(NamedTuple):
+    path: str = ""  # empty: the round starts from nothing
+    is_file: bool = False
+    written_ns: int = 0
+    origin: str = ""  # the other job that has saved it
 
 
 class ResumeArgs:
@@ -47,43 +54,49 @@ class ResumeArgs:
         self._gives_path = any(PLACE in word for word in options.resume_args)
 
     async def for_round(self, seat: Assignment) -> tuple[str, ...]:
-        """Return the words to append to the script's arguments. Raises ValueError if the round must not start."""
+        """Return the words to append to the script's arguments. Raises Ambiguous if no round of this job can start, and
+        ValueError if this one must not."""
         if not self._options.resume_args or seat.service:
             return ()
-        path = await (self._await_choice(seat) if seat.group_rank else self._choose(seat))
-        return tuple(word.replace(PLACE, path) for word in self._options.resume_args) if path else ()
+        choice = await (self._await_choice(seat) if seat.group_rank else self._choose(seat))
+        if not choice.path:
+            return ()
+        when = describe(choice.path, None, time.time() - choice.written_ns / 1e9)
+        self._inform(f"round {seat.round} resumes from {when if choice.written_ns else one_line(choice.path)}")
+        if choice.origin:
+            self._inform(f"that checkpoint is of {one_line(choice.origin)}")
+        values = {PLACE: choice.path, FOLDER: os.path.dirname(choice.path) if choice.is_file else choice.path}
+        return tuple(_PLACES.sub(lambda found: values[found[0]], word) for word in self._options.resume_args)
 
-    async def _choose(self, seat: Assignment) -> str:
-        folder = Path(self._options.checkpoint_dir)
-        known = self._agent().remembered.checkpoints
-        had_one = bool(known.resume_path) or any(Path(saved.path).is_relative_to(folder) for saved in known.saved)
+    async def _choose(self, seat: Assignment) -> Choice:
+        folder, agent = Path(self._options.checkpoint_dir), self._agent()
         warnings: list[str] = []
-        search = partial(_search, folder, latest.Search(seat.world_size, warnings.append), had_one=had_one)
+        search = latest.Search(seat.world_size, warnings.append, needs_path=self._gives_path)
+        find = partial(choose, folder, search, this_job(self._options, agent), agent.remembered.checkpoints)
         try:
-            found, foreign = await run_slow(search, slow=lambda: self._warn(f"waiting for --checkpoint-dir={folder}"))
-        except (OSError, RuntimeError) as error:
-            why = messages.problem(error) if isinstance(error, OSError) else error
-            raise ValueError(f"--checkpoint-dir={folder} cannot be read, so the round does not start: {why}") from error
-        if foreign is not None and self._gives_path:
-            raise ValueError(UNKNOWN_LAYOUT.format(path=one_line(str(foreign))))
-        for text in warnings if foreign is None else ():
+            choice = await run_slow(find, slow=lambda: self._warn(f"waiting for --checkpoint-dir={folder}"))
+        except names.Ambiguous as error:
+            self._warn(f"round {seat.round} does not start: {one_line(str(error))}")
+            raise
+        except OSError as error:
+            why = f"cannot be read, so the round does not start: {messages.problem(error)}"
+            raise ValueError(one_line(f"--checkpoint-dir={folder} {why}")) from error
+        for text in warnings:
             self._warn(one_line(text))
-        path = str(foreign or "") if found is None else str(found.path)
-        self._apply(facts.CheckpointsSeen(Checkpoints(resume_round=seat.round, resume_path=path)))
-        if foreign is not None:
-            self._inform(f"round {seat.round} gets --resume-args, because {one_line(path)} has a state to resume from")
-        elif found is None:
-            text = f"{one_line(str(folder))} has no checkpoint, so round {seat.round} starts without --resume-args"
-            if known.newest is not None and not Path(known.newest.path).is_relative_to(folder):
-                self._warn(f"{text}; the script has saved {one_line(known.newest.path)}, which is not in that folder")
-            else:
-                self._inform(text)
-        else:
-            age_s = time.time() - found.written_ns / 1e9
-            self._inform(f"round {seat.round} resumes from {describe(path, None, age_s)}")
-        return path
+        chosen = Checkpoints(
+            resume_round=seat.round,
+            resume_path=choice.path,
+            resume_is_file=choice.is_file,
+            resume_origin=choice.origin,
+        )
+        self._apply(facts.CheckpointsSeen(chosen))
+        if not choice.path:
+            self._inform(
+                f"{one_line(str(folder))} has no checkpoint, so round {seat.round} starts without --resume-args"
+            )
+        return choice
 
-    async def _await_choice(self, seat: Assignment) -> str:
+    async def _await_choice(self, seat: Assignment) -> Choice:
         began_at, is_late = time.monotonic(), False
         while (known := self._agent().remembered.checkpoints).resume_round != seat.round:
             waited_s = time.monotonic() - began_at
@@ -93,23 +106,51 @@ class ResumeArgs:
                 is_late = True
                 self._warn("waiting until the first node has chosen a checkpoint; it needs --resume-args too")
             await asyncio.sleep(POLL_S)
-        if known.resume_path and self._gives_path:
-            self._inform(f"round {seat.round} resumes from {one_line(known.resume_path)}")
-        elif known.resume_path:
-            self._inform(f"round {seat.round} gets --resume-args, because there is {one_line(known.resume_path)}")
-        return known.resume_path
+        is_file = known.resume_is_file
+        if not is_file and any(FOLDER in word for word in self._options.resume_args):  # release 0.13 drops that flag
+            is_file = await run_blocking(partial(os.path.isfile, known.resume_path), within_s=None)
+        return Choice(known.resume_path, is_file, origin=known.resume_origin)
 
 
-def _search(folder: Path, search: latest.Search, *, had_one: bool) -> tuple[layouts.Checkpoint | None, Path | None]:
-    """Return the newest checkpoint, or else a file of a save with an unknown layout. Blocks.
+def choose(folder: Path, search: latest.Search, job: record.Job, known: Checkpoints) -> Choice:
+    """Return the checkpoint of the next round. Blocks, and raises Ambiguous and OSError.
 
-    A file system that is not mounted shows an empty folder, none at all, or a link to nothing.
+    Rule "Resume from what was saved": A round gets the newest whole save among those directly in `--checkpoint-dir`,
+    and those at any depth that this job or one with its command has saved. It does not start if that choice is a guess,
+    or if the job's only state is outside of the folder.
+    Why: A start from nothing would replace the checkpoints, and a deeper search would take those of a neighbour.
+    Checked in tests/node/unit/launcher/test_resume_args.py.
     """
-    found = latest.choose(folder, search)
-    if found is not None:
-        return found, None
+    jobs = record.read(folder)
+    inside = {saved: path for saved in known.saved if (path := record.relative(saved.path, folder)) is not None}
+    own = {folder / path for saved, path in inside.items() if saved.is_trained or not saved.lacks_optimizer}
+    own |= {folder / it.path for other in jobs if other.command == job.command for it in other.saves}
+    foreign = {folder / it.path for other in jobs if other.command != job.command for it in other.saves}
+    found = latest.choose(folder, search._replace(own=own, foreign=foreign - own))
+    if found is None:
+        _require_mounted(folder, had_one=bool(known.resume_path) or any(not saved.is_torn for saved in inside))
+        newest = known.newest
+        is_state = newest is not None and newest.is_trained and not newest.lacks_optimizer
+        if newest is not None and is_state and newest not in inside and os.path.exists(newest.path):
+            raise names.Ambiguous(resumes.outside(newest.path, str(folder)))
+        return Choice()
+    paths = {names.without_ranks(str(path)) for path in (found.path, *found.parts)}
+    is_own = any(names.without_ranks(str(folder / path)) in paths for path in inside.values())
+    writers = (
+        other
+        for other in jobs
+        for it in other.saves
+        if names.without_ranks(str(folder / it.path)) in paths and it.written_ns == record.written_ns(folder / it.path)
+    )
+    writer, origin = None if is_own else next(writers, None), ""
+    if writer is not None and writer.uid != job.uid:
+        origin = resumes.origin(writer.run_id, writer.words, job.words, is_same_command=writer.command == job.command)
+    return Choice(str(found.path), not found.path.is_dir(), found.written_ns, origin)
+
+
+def _require_mounted(folder: Path, *, had_one: bool) -> None:
+    """A file system that is not mounted shows an empty folder, none at all, or a link to nothing. Raises OSError."""
     if any(path.is_symlink() and not path.exists() for path in (folder, *folder.parents)):
         raise FileNotFoundError(errno.ENOENT, "it is behind a link to nothing")
     if had_one and not (folder.exists() and (folder.is_file() or os.listdir(folder))):
         raise FileNotFoundError(errno.ENOENT, "it had a checkpoint of this job, and is now missing or empty")
-    return None, unknown.training_state(folder)

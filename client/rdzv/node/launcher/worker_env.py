@@ -141,8 +141,12 @@ SAVE_HOOKS = (
     f"safetensors.torch:load_file={_OBSERVER}:load_tensors",
     f"{_SHARDED}.state_dict_saver:_save_state_dict={_OBSERVER}:save_shards",
     f"{_SHARDED}.state_dict_loader:_load_state_dict={_OBSERVER}:load_shards",
-    f"{_SHARDED}._async_process_executor:_ProcessBasedAsyncCheckpointExecutor.execute_save={_OBSERVER}:save_in_process",
+    f"{_SHARDED}._async_process_executor:_ProcessBasedAsyncCheckpointExecutor.execute_save={_OBSERVER}:save_later",
+    f"{_SHARDED}._async_thread_executor:_ThreadBasedAsyncCheckpointExecutor.execute_save={_OBSERVER}:save_later",
+    f"lightning_fabric.plugins.io.torch_io:TorchCheckpointIO.save_checkpoint={_OBSERVER}:save_of_lightning",
+    f"lightning.fabric.plugins.io.torch_io:TorchCheckpointIO.save_checkpoint={_OBSERVER}:save_of_lightning",
 )
+TRAINING_HOOKS = (f"made={_OBSERVER}:follow_training",)
 GUARD_HOOKS = (
     "early=rdzv.api.checkpoints.guard:watch",
     f"safetensors:safe_open={_OBSERVER}:load_tensors",
@@ -176,7 +180,7 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
     if options.drains and can_hook and has_rdzv(environ):  # a loader's new Python is lent nothing
         hooks += DRAIN_HOOKS
     if options.counts_steps and can_hook and not can_rescue(options, environ):  # that has its own hook for updates
-        hooks += COUNT_HOOKS
+        hooks += COUNT_HOOKS + TRAINING_HOOKS
     if (options.counts_steps or options.reports_steps or options.step_pattern or options.rescue) and can_hook:
         hooks += SAVE_HOOKS
     if (options.counts_steps or options.hang_limits.exist) and can_hook:

@@ -15,7 +15,10 @@ parser.add_argument("--resume")
 parser.add_argument("--steps", type=int, default=100_000)
 parser.add_argument("--every", type=int, default=10)
 parser.add_argument("--step-s", type=float, default=0.02)
-parser.add_argument("--way", default="file", choices=["file", "numbered", "safetensors", "dcp", "thread", "process"])
+WAYS = ["file", "numbered", "dated", "barrier", "safetensors", "dcp", "thread", "process"]
+parser.add_argument("--way", default="file", choices=WAYS)
+parser.add_argument("--dies-at", type=int, help="after this step of the first round")
+parser.add_argument("--ignores-resume", action="store_true")
 parser.add_argument("--slow-at", type=int, help="this save moves until the file `go` exists")
 parser.add_argument("--handles-usr1", action="store_true")
 
@@ -47,6 +50,9 @@ def save(args, state):
             dcp.async_save(state, checkpoint_id=args.out / f"step-{step}", async_checkpointer_type=kind).result()
     elif dist.get_rank():
         return
+    elif args.way == "dated":
+        (folder := args.out / time.strftime("%Y-%m-%d") / str(os.getpid())).mkdir(parents=True, exist_ok=True)
+        torch.save(state, folder / f"step-{step}.pt")
     elif args.way == "safetensors":
         from safetensors.torch import save_file
 
@@ -64,7 +70,9 @@ def main():
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 32))
     optimizer, done = torch.optim.Adam(model.parameters()), 0
-    if args.resume:
+    if args.resume == "own disk":
+        (args.resume,) = args.out.glob(f"disk{dist.get_rank()}/*.pt")
+    if args.resume and not args.ignores_resume:
         state = torch.load(args.resume)
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
@@ -76,6 +84,12 @@ def main():
         optimizer.step()
         if step % args.every == 0:
             save(args, {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()})
+            if args.way == "barrier":
+                dist.barrier()
+                if dist.get_rank() == 0:
+                    torch.save({"step": step}, args.out / "after-barrier.pt")
+        if step == args.dies_at and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            os.kill(os.getpid(), signal.SIGKILL)
         if dist.get_rank() == 0:
             os.write(1, f"finished {step}.\n".encode())
         time.sleep(args.step_s)

@@ -105,6 +105,8 @@ def last_line(agent: Agent, exit_: Exit) -> Exit:
         exit_ = replace(exit_, text=exit_.text + vitals.reservation(agent))
     if exit_.has_failed:
         exit_ = replace(exit_, text="; ".join((exit_.text, *checkpoints.explanations(agent))))
+    if exit_.is_outcome and (foreign := checkpoints.foreign_result(agent)):
+        exit_ = replace(exit_, text=f"{exit_.text}; {foreign}")
     if exit_.is_outcome and agent.printed.mixed_jobs:
         exit_ = replace(exit_, text=f"{exit_.text}; warning: {agent.printed.mixed_jobs}")
     group = agent.worker_group

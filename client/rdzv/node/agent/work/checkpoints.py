@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from rdzv.node.agent.console import events
 from rdzv.node.agent.facts import CheckpointsSeen, LoadFault, OverwriteRefused, SavesSeen, WorkerEnded
 from rdzv.node.agent.line_kinds import LineKind
-from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, WorkerGroup
+from rdzv.node.agent.model import CHOSEN, RESTART_REQUESTED, Assignment, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent, Step
 from rendezvousd.common.alert_kinds import RESUME_FAILED, SAVE_FAILED
@@ -40,7 +40,7 @@ def apply(agent: Agent, fact: SavesSeen | CheckpointsSeen | OverwriteRefused, no
         return agent.with_work(saves=fact, trained_round=trained_round)
     if group.stop_at is not None or group.terminated:
         return agent
-    failure = group.failure(fact.local_rank, _not_resumed(fact.path), now, OVERWRITE)
+    failure = group.failure(fact.local_rank, _not_resumed(agent, fact.path), now, OVERWRITE)
     failures = (replace(failure, exit_code=DO_NOT_RUN_AGAIN), *group.failures)
     return replace(agent, worker_group=replace(group, phase=WorkerGroupPhase.FAILED, failures=failures))
 
@@ -116,24 +116,32 @@ def peer_saves(agent: Agent) -> bool:
     return desired.work.save_moves and desired.watermark.round_uid == group.round_uid
 
 
-def is_guarded(agent: Agent, seat: Assignment) -> bool:
-    """Return whether the workers of `seat` must show that they have resumed before they may replace or delete a
-    checkpoint of the job.
+def guarded_paths(agent: Agent, seat: Assignment, *, owes_resume: bool = False) -> list[str]:
+    """Return the checkpoints that the workers of `seat` may replace or delete only after they have resumed.
+    `owes_resume`: the round before was guarded, and has not resumed.
 
-    Rule "No overwrite": If a job has a fixed size and `--max-restarts=0`, a later round may replace or delete its
-    checkpoints only if a rank has opened one, or if the count of an optimizer has gone on. Otherwise the job ends.
-    Why: torchrun would have ended the job, so its script need not resume by itself.
+    Rule "No overwrite": A round that no option has allowed, or that gets `--resume-args`, may replace or delete what
+    the job has saved after a step only if a rank has opened a checkpoint, or if the count of an optimizer has gone on.
+    Otherwise the job ends. With `--max-restarts=0`, a range of nodes allows a change of the size, and no loss.
+    Why: torchrun would have ended the job, so its script need not resume by itself. And a script may ignore its words.
     Checked in tests/node/unit/agent/work/test_checkpoints.py.
 
     Example: a node is lost, and round 2 starts a script that loads nothing. Its first save would replace last.pt of
     step 9,000 with step 100, so the job ends instead.
     """
-    config, steered = agent.config, agent.remembered.decisions.steered
+    config, known, steered = agent.config, agent.remembered.checkpoints, agent.remembered.decisions.steered
+    if config.rescue or config.in_process or seat.service:
+        return []
+    paths = [saved.path for saved in known.saved if saved.is_trained and not saved.is_torn]
+    if known.resume_round == seat.round and known.resume_path:
+        # A folder without a step may be the script's output folder, where it writes before it resumes.
+        is_one_save = known.resume_is_file or known.resume_path[-1].isdecimal()
+        return [*paths, known.resume_path] if is_one_save else paths
     is_fixed = config.min_nodes == config.max_nodes if steered is None else steered.min_nodes == steered.max_nodes
     cause = agent.desired_state.cause if agent.desired_state is not None else None
-    is_allowed = seat.max_restarts > 0 or not is_fixed or (cause is not None and cause.kind == RESTART_REQUESTED)
-    keeps_state = config.rescue or config.in_process or bool(seat.service)
-    return seat.round > 1 and bool(agent.remembered.checkpoints.saved) and not is_allowed and not keeps_state
+    kind = "" if cause is None else cause.kind
+    is_resize = not is_fixed and kind in CHOSEN and not owes_resume
+    return [] if seat.round == 1 or seat.max_restarts or kind == RESTART_REQUESTED or is_resize else paths
 
 
 def has_gone_on(agent: Agent, began: int) -> bool:
@@ -174,8 +182,20 @@ def explanations(agent: Agent) -> list[str]:
     return [*resumes[:1], *before, *saves[:1]]
 
 
-def _not_resumed(path: str) -> str:
+def foreign_result(agent: Agent) -> str:
+    """Return what the last line adds if the job has got the checkpoint of another one, and has made no step."""
+    known, work = agent.remembered.checkpoints, agent.work
+    has_trained = work.trained_round or work.reached_step or any(saved.mark for saved in known.saved)
+    if not known.resume_origin or has_trained or not work.saves.counts_steps:
+        return ""
+    return f"it has made no step after {one_line(known.resume_path)} of {one_line(known.resume_origin)}"
+
+
+def _not_resumed(agent: Agent, path: str) -> str:
+    cure = "To resume in each round, give --checkpoint-dir and --resume-args."
+    if agent.remembered.checkpoints.resume_path:
+        cure = "The script has got --resume-args. Check that these are its arguments to resume."
     return (
         f"This round began again without loading a checkpoint, and would have replaced or deleted {one_line(path)}.\n"
-        "That checkpoint is unchanged. To resume in each round, give --checkpoint-dir and --resume-args."
+        f"That checkpoint is unchanged. {cure}"
     )

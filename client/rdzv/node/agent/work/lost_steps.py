@@ -19,7 +19,12 @@ class OptimizerCount(Struct, frozen=True, kw_only=True):
 
 
 def alert(
-    number: int, before: Sequence[OptimizerCount], after: Sequence[OptimizerCount], saved_step: int | None = None
+    number: int,
+    before: Sequence[OptimizerCount],
+    after: Sequence[OptimizerCount],
+    saved_step: int | None = None,
+    *,
+    has_resume_args: bool = False,
 ) -> str:
     """Return an alert if the optimizers of round `number` have begun at a lower count (`after`) than those of the round
     before had reached (`before`). Empty: the round has resumed as well as it could, or the optimizers cannot be
@@ -38,4 +43,6 @@ def alert(
     if began:
         return f"{text}, although the job had a checkpoint of step {newest}"
     cure = "load a checkpoint with its state in the script, or give --resume-args or --rescue"
+    if has_resume_args:
+        cure = "save its state into --checkpoint-dir, and load it in the script"
     return f"{text}, which begins again; to resume, {cure}"

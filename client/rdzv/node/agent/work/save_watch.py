@@ -35,6 +35,11 @@ class News(Struct, frozen=True, kw_only=True):
     step: int = -1  # the last one that the script has reported
     is_sharded: bool = False
     is_async: bool = False
+    # The fields of rdzv.api.checkpoints.content.Content.
+    content: tuple[bool, bool, bool, bool, int | None, int | None, tuple[str, ...] | None] | None = None
+    size: int = 0  # of the buffer that the script may write to this file. The call ends when it has opened it
+    before_ns: int = 0  # the time of the file that it replaces
+    has_failed: bool = False  # or its process has died. The launcher sets this
     inodes: tuple[int, int] = (0, 0)  # of the file and of its folder
     lack: int = 0  # ENOSPC or EDQUOT
     error: str = ""
@@ -53,6 +58,12 @@ class Save(Struct, frozen=True, kw_only=True):
     step: int  # as in News
     files: tuple[News, ...]  # the beginning of each call, with the inodes from its end
     ended_at: float
+    is_cut: bool = False  # its worker has ended before a step or a pause, so further files may have been due
+
+    @property
+    def is_beside_steps(self) -> bool:
+        """Whether a thread writes it file by file, so that a step does not show its end."""
+        return self.files[-1].is_async and not self.files[-1].is_sharded
 
 
 class SaveWatch:
@@ -64,31 +75,42 @@ class SaveWatch:
         self.current: Save | None = None  # it may get further files
         self.over: deque[Save] = deque(maxlen=SAVES_MAX)  # the launcher takes them for their inspection
         self.is_unfinished = False  # by the last inspection of `current`, or because it has had none
+        self.began_at = 0.0  # of the present save
+        self.finished = 0  # saves
         self._moved_at = 0.0
+        self._thread_until = 0.0  # when the pause after the last file of a thread ends
         self._bytes = 0
 
     def add(self, news: News, now: float) -> None:
-        """Record that a call which writes a checkpoint has begun or ended. A call that has succeeded adds its file to
-        the `current` save."""
+        """Record that a call which writes a checkpoint has begun or ended. A call that has ended adds its file to the
+        `current` save."""
         if news.kind == "begin":
             if len(self.calls) >= CALLS_MAX:
                 del self.calls[next(iter(self.calls))]
+            if not self.calls and (self.current is None or self.current.mark != news.mark):
+                self.began_at = now
             self.calls[news.call] = news
             self._moved_at = now
-        elif (begin := self.calls.pop(news.call, None)) is not None and news.kind == "end":
-            if self.current is not None and self.current.mark != begin.mark:
-                self._close()
-            file = replace(begin, inodes=news.inodes)
-            save = self.current or Save(mark=begin.mark, step=begin.step, files=(), ended_at=now)
-            self.current = replace(save, files=(*save.files, file)[-FILES_MAX:], ended_at=now)
-            self.is_unfinished = True
-            self._moved_at = now
+        elif (begin := self.calls.pop(news.call, None)) is not None and news.kind != "cancel":
+            self._add_file(replace(begin, inodes=news.inodes, has_failed=news.kind == "failed"), now)
 
-    def forget(self, calls: Iterable[News]) -> None:
-        """Remove `calls` from those that are open, because their end will never be reported, as after the death of
-        their process."""
+    def _add_file(self, file: News, now: float) -> None:
+        if self.current is not None and self.current.mark != file.mark:
+            self._close()
+        save = self.current or Save(mark=file.mark, step=file.step, files=(), ended_at=now)
+        others = [other for other in save.files if not (other.has_failed and other.path == file.path)]
+        self.current = replace(save, files=(*others, file)[-FILES_MAX:], ended_at=now)
+        self.is_unfinished = True
+        self._moved_at = now
+        if self.current.is_beside_steps and not file.has_failed:
+            self._thread_until = now + PAUSE_S
+
+    def forget(self, calls: Iterable[News], now: float) -> None:
+        """End these calls as failed ones, because their process has died. Their save is over."""
         for call in calls:
-            self.calls.pop(call.call, None)
+            if self.calls.pop(call.call, None) is not None:
+                self._add_file(replace(call, has_failed=True), now)
+                self._close()
 
     def update(self, now: float, *, mark: int, written_bytes: int, waits_for_disk: bool, is_alive: bool) -> None:
         """Note whether the worker still writes, and close the `current` save after its next step, a pause or its death.
@@ -99,11 +121,16 @@ class SaveWatch:
             self._moved_at = now
         self._bytes = written_bytes
         if not is_alive:
-            self.calls.clear()
+            self.forget(list(self.calls.values()), now)
+            self._thread_until = 0.0
         if self.current is None:
             return
         has_paused = not self.calls and not self.is_unfinished and now >= self._moved_at + PAUSE_S
-        if mark > self.current.mark or has_paused or not is_alive:
+        is_written = now >= self._thread_until and not (self.is_unfinished and now < self._moved_at + STILL_S)
+        has_gone_on = mark > self.current.mark and (not self.current.is_beside_steps or (is_written and not self.calls))
+        if not is_alive and mark <= self.current.mark and not has_paused:
+            self.current = replace(self.current, is_cut=True)
+        if has_gone_on or has_paused or not is_alive:
             self._close()
 
     def inspected(self, save: Save, now: float, *, is_unfinished: bool) -> None:
@@ -123,14 +150,18 @@ class SaveWatch:
         incomplete checkpoint."""
         if any(not call.is_sharded for call in self.calls.values()):
             return now < self._moved_at + WRITE_STILL_S
-        return (bool(self.calls) or self.current is not None) and now < self._moved_at + STILL_S
+        is_open = bool(self.calls) or (self.current is not None and not self.current.files[-1].has_failed)
+        return now < self._thread_until or (is_open and now < self._moved_at + STILL_S)
 
     def delays_step(self, now: float) -> bool:
         """Return whether a save keeps the worker from its next step. That includes a save that writes nothing at
         present, but no asynchronous one."""
-        return any(not call.is_async for call in self.calls.values()) or (not self.calls and self.is_saving(now))
+        if self.calls:
+            return any(not call.is_async for call in self.calls.values())
+        return self.current is not None and not self.current.is_beside_steps and self.is_saving(now)
 
     def _close(self) -> None:
         if self.current is not None:
             self.over.append(self.current)
+            self.finished += 1
         self.current = None

@@ -21,6 +21,8 @@ timeouts.py       recognises the timeout of a collective in stderr. Pure
 service_state.py  describes a service for a job that stands still
 
 saves.py          follows the saves and loads of the script
+save_entries.py   turns one save into entries of the record of saves
+save_log.py       raises the alerts of the record of saves, and keeps it in a file
 load_faults.py    explains a failed resume, and a save without space
 logs.py           replies to `rdzvctl logs`
 profiles.py       replies to `rdzvctl profile`

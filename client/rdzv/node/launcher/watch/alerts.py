@@ -20,7 +20,7 @@ from rdzv.node.launcher.watch.sampler import SignSampler
 from rdzv.node.launcher.watch.speeds import SpeedWindows
 from rdzv.page.layout import Word
 from rendezvousd.common.alert_kinds import LOST_STEPS, NO_FIRST_STEP, SERVICE_STATE, STALL, WAIT, WEIGHTS
-from rendezvousd.common.checkpoints import Checkpoint
+from rendezvousd.common.checkpoints import Checkpoint, Checkpoints
 
 FIRST_NODE_S = 3 * POLL_S  # the other nodes wait this long for its line about lost steps
 # It names no rank and no step, so that the alerts of all nodes are one.
@@ -98,13 +98,18 @@ class TrainingAlerts:
         if self._options.rescue or group.after_step is not None:
             return ""
         number = group.assignment.round
-        self._newest = next(
-            (saved for saved in agent.remembered.checkpoints.saved if saved.round < number), self._newest
-        )
+        earlier = tuple(saved for saved in agent.remembered.checkpoints.saved if saved.round < number)
+        self._newest = Checkpoints(saved=earlier).newest or self._newest
         if agent.remembered.checkpoints.opened_round == number:
             return ""
         saved_step = None if self._newest is None else self._newest.step
-        return lost_steps.alert(number, self._counts_before, self._pages.optimizer_counts(), saved_step)
+        return lost_steps.alert(
+            number,
+            self._counts_before,
+            self._pages.optimizer_counts(),
+            saved_step,
+            has_resume_args=bool(self._options.resume_args),
+        )
 
 
 class ServiceAlerts:

@@ -1,6 +1,6 @@
 """Follow the saves and loads of this node's workers: the one place that knows them.
 
-    worker ──news──→ SaveWatch ──files──→ written.inspect ──facts──→ agent
+    worker ──news──→ SaveWatch ──files──→ written.inspect ──facts──→ agent and SaveLog
 
 It also executes the wait of a stop for a save, and the guard of a round. The rules are in
 rdzv.node.agent.work.checkpoints and rdzv.node.agent.work.save_watch.
@@ -22,21 +22,24 @@ import msgspec
 from msgspec.structs import replace
 
 from rdzv.api.checkpoints import names, written
+from rdzv.api.checkpoints.kinds import Kind
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts
+from rdzv.node.agent.model import Assignment
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.work import checkpoints
 from rdzv.node.agent.work.save_watch import News, Save, SaveWatch
 from rdzv.node.cli.options import Options
-from rdzv.node.launcher.watch import load_faults
+from rdzv.node.launcher.watch import load_faults, save_entries
 from rdzv.node.launcher.watch.pages import Pages, WorkerPage
+from rdzv.node.launcher.watch.save_log import SaveLog
 from rdzv.page.layout import GUARDED, NEWS, NO_STEP, Word, mark_of
 from rdzv.page.saves import PAUSE_S
 from rendezvousd.common import aio
 from rendezvousd.common.alert_kinds import RESUME_FAILED, SAVE_FAILED
-from rendezvousd.common.checkpoints import KEPT, Checkpoint, Checkpoints, Unsaved, describe
+from rendezvousd.common.checkpoints import Checkpoint, Checkpoints, Unsaved, describe
 from rendezvousd.common.model import Progress
 from rendezvousd.common.text import one_line
 
@@ -53,7 +56,7 @@ REPEATS_MIN = 3  # of one name, apart from its step, after which these files are
 OTHER_NODES_S = 2.0  # for the news that a rank of another node has resumed
 SIGNAL_S = 0.5  # until the workers have the signal of a stop, with much to spare
 LOADS_KEPT = 16
-_DECODER = msgspec.json.Decoder(News)
+LONG_S = 0.2  # after which the other nodes learn of a save
 
 
 class _Worker:
@@ -67,6 +70,7 @@ class _Worker:
         self.page = page
         self.watch = SaveWatch()
         self.loads: list[News] = []
+        self.has_shared_loads = False
         self.inspection: asyncio.Task[None] | None = None
         self.inspect_at = 0.0
         self.is_checkpoint = False  # its last save looks like one
@@ -79,8 +83,8 @@ class _Worker:
         *lines, self._rest = self._rest.split(b"\n")
         found = []
         for line in lines:
-            with suppress(msgspec.DecodeError):  # such as a name that is not UTF-8
-                found.append(_DECODER.decode(line))
+            with suppress(ValueError, msgspec.ValidationError):
+                found.append(msgspec.convert(json.loads(line), News))  # msgspec reads no name that is not UTF-8
         return found
 
     @property
@@ -109,13 +113,23 @@ class Saves:
         self._round, self._round_uid = 0, ""
         self._own = Checkpoints()  # that this node has seen, in any round
         self._is_shared, self._shared_at = True, -math.inf
-        self._torn: set[str] = set()  # paths whose last save did not finish
+        self._log = SaveLog(options, agent, apply)
+        self._guarded: list[str] = []  # in the next or the present round
+        self._world_size = 0
         self._last: tuple[Checkpoint, float] | None = None  # the newest of this round, and when its save ended
+        self._followed = self._own
         self._was_asked = False
         self._asked_at = self._answered_at = 0.0
         self._is_stopping = False
 
-    def begin_round(self, *, is_guarded: bool) -> None:
+    def prepare_guard(self, seat: Assignment) -> bool:
+        """Choose what the next workers must not overwrite before they resume, and return whether there is any."""
+        agent = self._agent()
+        owes_resume = bool(self._guarded) and agent.remembered.checkpoints.opened_round < self._round
+        self._guarded = checkpoints.guarded_paths(agent, seat, owes_resume=owes_resume)
+        return bool(self._guarded)
+
+    def begin_round(self) -> None:
         """Call this when the workers of a round have their pages, and before they start."""
         self.close()
         group = self._agent().worker_group
@@ -123,13 +137,13 @@ class Saves:
             return
         self._round, self._round_uid = group.assignment.round, group.round_uid
         self._last, self._is_stopping = None, False
-        guarded = [saved.path for saved in (*self._agent().remembered.checkpoints.saved, *self._own.saved)]
+        self._world_size = group.assignment.world_size
         for local_rank, page in self._pages.of_workers.items():
             with suppress(OSError):  # at a limit of files, the worker trains without an observer
                 worker = self._workers[local_rank] = _Worker(page)
                 self._loop.add_reader(worker.fd, self._read, worker)
-                if is_guarded:
-                    Path(page.path + GUARDED).write_text(json.dumps(guarded))
+                if self._guarded:
+                    Path(page.path + GUARDED).write_text(json.dumps(self._guarded))
                     page.words[Word.GUARD] = 1
 
     def close(self) -> None:
@@ -142,11 +156,18 @@ class Saves:
 
     def follow(self) -> None:
         """Answer the daemon's question. The launcher calls this after each step of the agent."""
+        if (known := self._agent().remembered.checkpoints) is not self._followed:
+            self._followed = known
+            self._loop.call_soon(self._follow_record)  # it may apply a fact
         if (is_asked := checkpoints.is_asked(self._agent())) != self._was_asked:
             self._was_asked, self._asked_at = is_asked, self._loop.time()
             self.poll()
         elif is_asked:
             self._changed.set()  # the time that this node has left may have changed
+
+    def _follow_record(self) -> None:
+        known = self._agent().remembered.checkpoints
+        self._log.follow(known if self._is_shared else known.merge(self._own))
 
     async def run(self) -> None:
         while True:
@@ -168,12 +189,14 @@ class Saves:
         for local_rank, worker in self._workers.items():
             lost = [call for call in worker.watch.calls.values() if self._is_of_dead_child(call, local_rank)]
             self._read(worker)  # only now, so that an end that was sent is not missed
-            worker.watch.forget(lost)
+            worker.watch.forget(lost, now)
         pids = self._pids() if any(worker.watch.is_active for worker in self._workers.values()) else {}
         for local_rank, worker in self._workers.items():
             if worker.watch.is_active:
                 self._update(worker, marks[local_rank], pids.get(local_rank, 0), now)
             worker.page.words[Word.SAVING] = worker.watch.delays_step(now)
+            if marks[local_rank] and not worker.has_shared_loads:
+                self._add_loads(worker)
         self._guard(now)
         self._hold(marks, now)
         self._share(now)
@@ -186,8 +209,7 @@ class Saves:
             self._changed.set()
             if news.kind in ("loaded", "unloadable"):
                 worker.loads = [*worker.loads, news][-LOADS_KEPT:]
-                newest = self._agent().remembered.checkpoints.newest
-                if news.kind == "loaded" and newest is not None and Path(news.path).is_relative_to(newest.path):
+                if news.kind == "loaded" and self._is_resume(Path(news.path)):
                     self._note_resume()
             elif news.kind == "opened":
                 self._note_resume()
@@ -196,14 +218,28 @@ class Saves:
             else:
                 self._note_call(worker, news)
 
+    def _is_resume(self, path: Path) -> bool:
+        """A script that gets `--resume-args` may choose another checkpoint of the same folder."""
+        known = self._agent().remembered.checkpoints
+        if known.newest is not None and path.is_relative_to(known.newest.path):
+            return True
+        if not known.resume_path or known.resume_round != self._round:
+            return False
+        is_beside = path.parent == Path(known.resume_path).parent and names.is_checkpoint(path.stem)
+        return is_beside or path.is_relative_to(known.resume_path)
+
     def _note_call(self, worker: _Worker, news: News) -> None:
-        if news.kind == "end" and (begin := worker.watch.calls.get(news.call)) is not None:
-            self._torn.discard(begin.path)
-        elif news.kind == "failed":
-            self._torn.add(news.path)
-            if news.lack:
-                self._apply(facts.Alerted(SAVE_FAILED, load_faults.of_full_disk(news, self._options.node_name)))
+        if news.kind == "failed" and news.lack:
+            self._apply(facts.Alerted(SAVE_FAILED, load_faults.of_full_disk(news, self._options.node_name)))
         worker.watch.add(news, self._loop.time())
+
+    def _add_loads(self, worker: _Worker) -> None:
+        """Share the steps from which a worker has begun to train. It may have tried others of a series before."""
+        worker.has_shared_loads = True
+        last = {names.pattern(load.path): load.path for load in worker.loads if load.kind == "loaded"}
+        loads = [Checkpoint(path=path, round=self._round, step=names.step(path)) for path in last.values()]
+        if self._world_size > 1 and (named := tuple(load for load in loads if load.step is not None)):
+            self._add_own(Checkpoints(loaded=named))
 
     def _is_of_dead_child(self, call: News, local_rank: int) -> bool:
         """A pool or a data loader may end its processes in the middle of a save."""
@@ -220,9 +256,8 @@ class Saves:
 
     def _update(self, worker: _Worker, mark: int, pid: int, now: float) -> None:
         watch = worker.watch
-        if not pid:
-            self._torn.update(call.path for call in watch.calls.values())
-        is_async = any(call.is_async or call.pid != str(pid) for call in watch.calls.values())
+        calls = (*watch.calls.values(), *(watch.current.files[-1:] if watch.current is not None else ()))
+        is_async = any(call.is_async or call.pid != str(pid) for call in calls)
         written_bytes, waits_for_disk = _writes(pid, with_children=is_async) if pid else (0, False)
         watch.update(now, mark=mark, written_bytes=written_bytes, waits_for_disk=waits_for_disk, is_alive=bool(pid))
         is_due = watch.current is not None and watch.is_unfinished and now >= worker.inspect_at
@@ -234,21 +269,22 @@ class Saves:
         saves = [watch.over.popleft() for _ in range(len(watch.over))]
         current = [] if saves or watch.current is None else [watch.current]
         try:
-            results = await run_blocking(lambda: list(map(_inspect, saves or current)), within_s=None)
+            results = await run_blocking(lambda: list(map(save_entries.inspect, saves or current)), within_s=None)
         finally:
             worker.inspection = None
         now = self._loop.time()
         for save, found in zip(saves or current, results, strict=True):
-            worker.is_checkpoint = bool(found.checkpoints) or found.is_unfinished
+            worker.is_checkpoint = found.may_be_checkpoint
             if current:
                 watch.inspected(save, now, is_unfinished=found.is_unfinished)
                 worker.inspect_at = now + INSPECT_S
-            elif found.checkpoints:
+            elif found.saves or found.torn:
                 self._add(worker.page, save, found)
         self._changed.set()
 
     def _add(self, page: WorkerPage, save: Save, found: written.Found) -> None:
-        step = found.step if save.step == NO_STEP else save.step
+        """Add a save that is over to the record."""
+        step = save_entries.named_step(found) if save.step == NO_STEP else save.step
         if (own_step := page.own_step) is not None:
             step = max(0, own_step - (mark_of(page.words) - save.mark))
         if self._last is not None and self._last[0].mark >= save.mark:
@@ -256,12 +292,29 @@ class Saves:
         else:
             interval_s = math.ceil(max(0.0, save.ended_at - self._unsaved_since(save.ended_at)))
         unix_s = int(time.time() - (self._loop.time() - save.ended_at))
-        first = Checkpoint(path="", round=self._round, mark=save.mark, step=step, unix_s=unix_s, interval_s=interval_s)
-        saved = tuple(replace(first, path=path) for path in found.checkpoints[:KEPT])
-        self._own = self._own.merge(Checkpoints(saved=saved))
-        self._is_shared = False
-        if self._last is None or self._last[0].mark <= save.mark:
-            self._last = saved[0], save.ended_at
+        common = Checkpoint(
+            path="",
+            round=self._round,
+            mark=save.mark,
+            step=step,
+            unix_s=unix_s,
+            interval_s=interval_s,
+            world_size=self._world_size,
+            is_shard=any(file.is_sharded for file in save.files),
+        )
+        for saved in found.saves:
+            if saved.kind is Kind.STATE and saved.lacks_path_at(self._world_size):
+                self._log.lacks_path(str(saved.path))
+        own = Checkpoints(saved=save_entries.entries_of(found, common, is_cut=save.is_cut))
+        self._add_own(own)
+        best, known = own.newest, self._agent().remembered.checkpoints.merge(self._own).newest
+        is_worth = best is not None and known is not None and (best.worth >= known.worth or known.mark == best.mark)
+        if best is not None and is_worth and (self._last is None or self._last[0].mark <= save.mark):
+            self._last = best, save.ended_at
+
+    def _add_own(self, seen: Checkpoints) -> None:
+        self._own, self._is_shared = self._own.merge(seen), False
+        self._follow_record()
 
     def _share(self, now: float) -> None:
         if not self._is_shared and (now >= self._shared_at + SHARE_S or self._was_asked or self._is_stopping):
@@ -319,12 +372,20 @@ class Saves:
         seen = facts.SavesSeen(
             round_uid=self._round_uid,
             is_saving=any(worker.watch.is_saving(now) for worker in self._workers.values()),
+            is_long=any(self._is_long(worker, now) for worker in self._workers.values()),
+            counts_steps=self._options.counts_steps and self._options.is_source,
             has_stepped=any(worker.page.has_finished_step for worker in self._workers.values()),
             is_plain=unsaved is not None,
             unsaved=answer,
         )
         if seen != agent.work.saves:
             self._apply(seen)
+
+    def _is_long(self, worker: _Worker, now: float) -> bool:
+        """A script may write a small side file in each step, which is not worth two reports."""
+        watch = worker.watch
+        is_long = now >= watch.began_at + LONG_S and (bool(watch.calls) or worker.is_checkpoint)
+        return watch.is_saving(now) and (is_long or self._is_stopping)
 
     # -------------------------------------------------------------------------------------------- the guard
 
@@ -345,31 +406,43 @@ class Saves:
     # -------------------------------------------------------------------------------------------- the end of a round
 
     async def finish(self, within_s: float, without: Collection[int], is_urgent: Callable[[], bool]) -> float:
-        """Wait until no worker saves, apart from these local ranks. Return how long that has taken, or 0 if none did.
-        No further save begins until the workers have their signal, so the caller must send it next."""
+        """Wait until no worker of the round saves, apart from these local ranks. Return how long that has taken, or 0
+        if none did. No further save begins until the workers have their signal, so the caller must send it next."""
         began_at = self._loop.time()
         workers = {rank: worker for rank, worker in self._workers.items() if rank not in without}
         words = [worker.page.words for worker in workers.values()]
         self._is_stopping, waited_s = True, 0.0
+        finished = {rank: worker.watch.finished for rank, worker in workers.items()}
+        alive = workers.keys() & self._pids().keys()
         _set(words, Word.RELEASED, 0)
         while waited_s < within_s and not is_urgent():
             _set(words, Word.SAVE_GATE, 1)
             self.poll()
             savers = {rank: worker for rank, worker in workers.items() if worker.watch.is_saving(self._loop.time())}
-            if not savers:
+            is_needed = bool(alive) and checkpoints.peer_saves(self._agent()) and alive <= self._pids().keys()
+            if not savers and not is_needed:
                 break
             if not waited_s and (group := self._agent().worker_group) is not None:
-                who = group.assignment.who(min(savers))
+                who = group.assignment.who(min(savers)) if savers else "another node"
                 self._inform(f"{who} is saving, and may finish for up to {within_s:.0f} s (--shutdown-timeout)")
-            is_endless = waited_s >= SIDE_FILES_S and all(_saves_without_end(worker) for worker in savers.values())
-            _set(words, Word.SAVE_GATE, is_endless)
+                _close_later_steps(words, savers.values())
+            is_endless = waited_s >= SIDE_FILES_S and bool(savers) and all(map(_saves_without_end, savers.values()))
+            for rank, worker in workers.items():
+                # Without counted steps, only its pauses show that a further file begins another save.
+                is_done = worker.watch.finished - finished[rank] > worker.is_checkpoint and rank not in savers
+                worker.page.words[Word.SAVE_GATE] = is_endless or is_done
             _set(words, Word.HOLD, 1)
             await asyncio.sleep(REST_S)
             waited_s = self._loop.time() - began_at
         _set(words, Word.SAVE_GATE, 1)
-        for word in (Word.SAVE_GATE, Word.HOLD):  # a script may save when it gets the signal
+        for word in (Word.SAVE_GATE, Word.GATE_MARK, Word.HOLD):  # a script may save when it gets the signal
             self._loop.call_later(SIGNAL_S, _set, words, word, 0)
         return waited_s
+
+    async def flush(self) -> None:
+        """Complete the file beside `--checkpoint-dir`, before the launcher ends."""
+        self._follow_record()
+        await self._log.flush(FILES_S)
 
     async def end_round(self) -> None:
         """Report the last checkpoints of workers that have ended, before their pages are removed."""
@@ -388,36 +461,43 @@ class Saves:
         if worker is None or group is None or self._options.rescue:  # that has its own rules for a resume
             return ended
         self.poll()
+        record = self._agent().remembered.checkpoints
+        known = [path for path in (record.resume_path, *(saved.path for saved in record.saved)) if path]
         if (
             ended.victim
             or ended.signal
             or worker.page.has_finished_step
-            or not load_faults.may_be(ended.text, worker.loads)
+            or not load_faults.may_be(ended.text, worker.loads, known)
         ):
             return ended
-        find = partial(load_faults.find, ended.text, worker.loads, group.assignment.world_size)
+        find = partial(load_faults.find, ended.text, worker.loads, group.assignment.world_size, known)
         with suppress(OSError, TimeoutError):
             if (found := await run_blocking(find, within_s=FILES_S)) is not None:
-                self._apply(facts.Alerted(RESUME_FAILED, found.text))
+                self._apply(facts.Alerted(RESUME_FAILED, one_line(found.text)))
                 return replace(ended, load_fault=found.kind)
         return ended
 
     def last_lines(self) -> list[str]:
-        """Return the line about the newest checkpoint, for a job that has not succeeded."""
+        """Return the lines about the last save and the newest checkpoint, for a job that has not succeeded."""
         agent = self._agent()
-        newest = agent.remembered.checkpoints.newest
-        if newest is None or any(
-            (it.kind, it.round) == (RESUME_FAILED, self._round) for it in agent.diagnosis.alerts_printed
-        ):
+        known = agent.remembered.checkpoints
+        if any((it.kind, it.round) == (RESUME_FAILED, self._round) for it in agent.diagnosis.alerts_printed):
             return []
-        if newest.path in self._torn:
-            return [f"the last save to {one_line(newest.path)} did not finish, so that checkpoint may be torn"]
-        return [f"newest checkpoint: {describe(newest.path, newest.step, time.time() - newest.unix_s)}"]
+        lines = []
+        if known.saved and known.saved[0].is_torn:
+            path = one_line(known.saved[0].path)
+            lines.append(f"the last save to {path} did not finish, so that checkpoint may be torn")
+        if (newest := known.newest) is not None:
+            lines.append(f"newest checkpoint: {describe(newest.path, newest.step, time.time() - newest.unix_s)}")
+        return lines
 
 
-def _inspect(save: Save) -> written.Found:
-    """Blocks."""
-    return written.inspect([written.Written(call.path, *call.inodes, call.is_sharded) for call in save.files])
+def _close_later_steps(pages: list[memoryview[int]], savers: Collection[_Worker]) -> None:
+    """Let no save of a later step begin. A rank may be one step behind the one that saves."""
+    files = [file for it in savers for file in (*it.watch.calls.values(), *getattr(it.watch.current, "files", ()))]
+    saved = max((file.mark for file in files), default=math.inf)
+    for words in pages:
+        words[Word.GATE_MARK] = 1 + mark_of(words) + (saved > mark_of(words))
 
 
 def _set(pages: list[memoryview[int]], word: Word, value: int) -> None:
@@ -440,7 +520,16 @@ def _writes(pid: int, *, with_children: bool) -> tuple[int, bool]:
     for process in (pid, *(proc_tree.descendants(pid) if with_children else ())):
         with suppress(OSError, ValueError, KeyError):
             threads = map(int, os.listdir(f"/proc/{process}/task")) if with_children else (process,)
-            waits = waits or any(proc_tree.process_state(thread) == "D" for thread in threads)
+            waits = waits or any(map(_waits_for_storage, threads))
             fields = proc_tree.read_fields(f"/proc/{process}/io")
             written_bytes += int(fields["wchar"]) + int(fields["write_bytes"])  # the second grows inside of one call
     return written_bytes, waits
+
+
+def _waits_for_storage(thread: int) -> bool:
+    """A thread waits for a disk or NFS in the state D, for Lustre in I, and for FUSE in S."""
+    if (state := proc_tree.process_state(thread)) != "S":
+        return state in ("D", "I")
+    with suppress(OSError):
+        return Path(f"/proc/{thread}/wchan").read_text().startswith(("request_wait_answer", "fuse_"))
+    return False

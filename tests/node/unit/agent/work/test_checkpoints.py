@@ -95,7 +95,9 @@ def test_a_sigterm_after_a_notice_ends_the_wait_for_a_save():
         ({}, 0, "NODE_LOST", True),
         ({}, 1, "NODE_LOST", False),
         ({}, 0, RESTART_REQUESTED, False),
-        ({"max_nodes": 2}, 0, "NODE_LOST", False),
+        ({"max_nodes": 2}, 0, "NODE_LOST", True),
+        ({"max_nodes": 2}, 1, "NODE_LOST", False),
+        ({"max_nodes": 2}, 0, "GROWTH", False),
         ({"rescue": True}, 0, "NODE_LOST", False),
         ({"in_process": True}, 0, "NODE_LOST", False),
     ],
@@ -105,8 +107,39 @@ def test_no_overwrite_applies_only_to_a_restart_that_was_not_allowed(config, max
     node.receive(CheckpointsSeen(SAVED))
     node.desired_state(GATHERING, watermark=1, cause=Cause(kind=cause))
     seat = replace(node.worker_group.assignment, round=2, max_restarts=max_restarts)
-    assert checkpoints.is_guarded(node.agent, seat) == is_guarded
+    assert checkpoints.guarded_paths(node.agent, seat) == (["/out/last.pt"] if is_guarded else [])
     assert [checkpoints.has_gone_on(node.agent, count) for count in (0, 25, 50)] == [False, False, True]
+
+
+def test_no_overwrite_covers_what_was_saved_after_a_step_in_a_round_that_gets_its_words():
+    node = AgentSim().running()
+    saved = (
+        Checkpoint(path="/out/net.bin", round=1, mark=9, lacks_optimizer=True),
+        Checkpoint(path="/out/torn.pt", round=1, mark=9, is_torn=True),
+        Checkpoint(path="/out/init.pt", round=1),
+    )
+    node.receive(
+        CheckpointsSeen(Checkpoints(saved=saved, resume_round=2, resume_path="/out/a.pt", resume_is_file=True))
+    )
+    seat = replace(node.worker_group.assignment, round=2, max_restarts=3)
+    assert checkpoints.guarded_paths(node.agent, seat) == ["/out/net.bin", "/out/a.pt"]
+
+
+def test_no_overwrite_outlasts_a_growth_that_comes_before_the_resume():
+    node = AgentSim(max_nodes=2).running()
+    node.receive(CheckpointsSeen(SAVED))
+    node.desired_state(GATHERING, watermark=1, cause=Cause(kind="GROWTH"))
+    seat = replace(node.worker_group.assignment, round=3, max_restarts=0)
+    assert checkpoints.guarded_paths(node.agent, seat, owes_resume=True)
+
+
+def test_a_step_does_not_end_the_save_of_a_thread():
+    watch = began(is_async=True)
+    watch.add(News(kind="end", mark=6, call="c"), 0.0)
+    watch.inspected(watch.current, 0.0, is_unfinished=False)
+    assert saves_at(watch, PAUSE_S - 0.1, mark=9)
+    assert not watch.delays_step(PAUSE_S - 0.1)
+    assert not saves_at(watch, PAUSE_S, mark=9)
 
 
 def test_no_overwrite_stops_the_workers_at_once():
