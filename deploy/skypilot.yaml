@@ -38,4 +38,5 @@ run: |
   rdzvrun --rescue --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
     --node-rank=$SKYPILOT_NODE_RANK --master-addr="$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
     --rescue-dir="s3://$BUCKET/rescues" --drain-notices=aws --drain-grace=110 \
+    --log-line-prefix-template='[${hostname}:${rank}] ' \
     examples/digits.py

@@ -13,6 +13,7 @@ from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from rdzv.node.agent.orders import Exit
     from rdzv.node.cli.options import Options
     from rdzv.node.launcher.launcher import Launcher
     from rdzv.node.output.console import Console
@@ -60,6 +61,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
 
     variables.remove(os.environ)  # a launcher below a worker is not wrapped
     outer = nesting.leave_outer_job(os.environ)
+    _warn_of_broken_lines(argv)
     try:
         line = read(argv, os.environ)
         if not line.flag("wrap"):  # there, the command decides which Python runs
@@ -101,6 +103,14 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
     return _run_launcher(options, () if replaces else argv, began_at)
+
+
+def _warn_of_broken_lines(argv: Sequence[str]) -> None:
+    from rdzv.node.cli.arguments import broken_line
+    from rdzv.node.output import marks
+
+    if (text := broken_line(argv[-1] if argv else "")) and marks.VARIABLE not in os.environ:  # else its command has
+        _warn(text)
 
 
 def _choose_python() -> None:
@@ -251,13 +261,9 @@ async def run_node(
     line; None: without one."""
     from rdzv.compat import debug_log
     from rdzv.net import credentials
-    from rdzv.node import messages
-    from rdzv.node.agent import messages as agent_messages
-    from rdzv.node.agent.line_kinds import LineKind
     from rdzv.node.agent.orders import LogLine, Topic
     from rdzv.node.cli.node_options import with_node_name
     from rdzv.node.connection.driver import CallbackFailed
-    from rdzv.node.hosting.host_plan import find_meeting
     from rdzv.node.hosting.host_rule import HostingError
     from rdzv.node.hosting.own_daemon import NotServing
     from rdzv.node.output.debug_lines import DebugLines
@@ -274,16 +280,7 @@ async def run_node(
         if options.takes_latest and await _has_finished(options, console):
             console.close()
             os._exit(0)
-        options, meeting = await find_meeting(options, lambda text: console.log(LogLine(Topic.WARN, text), began_at))
-        # First of all lines, because nodes of one job that were given different ids are found by comparing it.
-        if not options.standalone and options.run_id:
-            why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
-            console.log(LogLine(Topic.NEWS, agent_messages.run_id(options.run_id, why), kind=LineKind.RUN_ID), began_at)
-        if options.is_default_endpoint:
-            console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
-        for note in options.notes:
-            console.log(LogLine(Topic.WARN, note), began_at)
-        end = await make(options, os.environ, console, began_at, meeting).run()
+        end = await _take_part(options, began_at, make, console)
         code = DO_NOT_RUN_AGAIN if end.lacks_output else end.code
         if end.is_outcome and options.outcome_file is not None:
             await _write_outcome(options.outcome_file, in_style(end.code, options.exit_codes), console)
@@ -299,6 +296,34 @@ async def run_node(
     # Exit here, where signals still have handlers. The event loop restores the default actions when it closes, and a
     # late SIGTERM would then replace the exit code.
     os._exit(in_style(code, options.exit_codes))
+
+
+async def _take_part(options: Options, began_at: float, make: Callable[..., Launcher], console: Console) -> Exit:
+    """Find the place of the job, and run a launcher there."""
+    from rdzv.net import credentials
+    from rdzv.node import messages
+    from rdzv.node.agent import messages as agent_messages
+    from rdzv.node.agent.line_kinds import LineKind
+    from rdzv.node.agent.orders import LogLine, Topic
+    from rdzv.node.cli.tolerance import with_tolerance
+    from rdzv.node.hosting.host_plan import find_meeting
+
+    options, meeting = await find_meeting(options, lambda text: console.log(LogLine(Topic.WARN, text), began_at))
+    # First of all lines, because nodes of one job that were given different ids are found by comparing it.
+    if not options.standalone and options.run_id:
+        why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
+        console.log(LogLine(Topic.NEWS, agent_messages.run_id(options.run_id, why), kind=LineKind.RUN_ID), began_at)
+    if options.is_default_endpoint:
+        console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
+    for note in options.notes:
+        console.log(LogLine(Topic.WARN, note), began_at)
+    launcher = make(with_tolerance(options, os.environ), os.environ, console, began_at, meeting)
+    end = await launcher.run()
+    if launcher.next_options is None:
+        return end
+    if launcher.next_options.standalone:
+        credentials.use_own()
+    return await _take_part(launcher.next_options, began_at, make, console)
 
 
 async def _run_hosts(plan: SshPlan) -> NoReturn:

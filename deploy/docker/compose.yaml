@@ -53,6 +53,7 @@ x-node: &node
     - --nproc-per-node=2
     - --rdzv-endpoint=rendezvousd-1,rendezvousd-2
     - --rdzv-id=tutorial
+    - "--log-line-prefix-template=[$${hostname}:$${rank}] "
     - examples/tutorial/resumable.py
   environment:
     RENDEZVOUSD_TOKEN: ${RENDEZVOUSD_TOKEN:?make one with openssl rand -hex 16}

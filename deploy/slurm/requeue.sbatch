@@ -73,6 +73,7 @@ srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TA
   --output=slurm-%j-%N.out --open-mode=append \
   rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --bad-hosts-file="$bad_hosts" \
+  --log-line-prefix-template="[\${hostname}:\${rank}] " \
   --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &
 srun=$!

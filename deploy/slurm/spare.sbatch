@@ -42,6 +42,7 @@ srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TA
   env PET_RDZV_CONF="submission=$FIRST_JOB,join_timeout=3600" \
   rdzvrun --nnodes="$NODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$PWD/.rendezvous" --rdzv-id="$FIRST_JOB" --outcome-file="$outcome" \
+  --log-line-prefix-template="[\${hostname}:\${rank}] " \
   --compile-cache="$PWD/.compiled" --bad-hosts-file=bad-hosts --on-event="$ask_for_spare" \
   train.py
 code=$?

@@ -44,6 +44,7 @@ srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TA
   --output=slurm-%j-%N.out --open-mode=append \
   rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --drain-grace=240 \
+  --log-line-prefix-template="[\${hostname}:\${rank}] " \
   train.py
 code=$?
 

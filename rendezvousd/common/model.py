@@ -41,10 +41,11 @@ NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose g
 DIVERGED = "diverged"  # the same, and the step is tried no more
 IN_DOUBT = "in-doubt"  # the worker lives, and neither its rescue nor a start without it gives the right result
 PROBED = "probed"  # the worker lives, and has made the one update of a round without the rescue
+QUIT = "quit"  # its user has quit a debugger
 MISTAKE = "mistake"  # the command line of a service is wrong
 UNREADY = "unready"  # the worker was not started, because a service was not ready in time
 # A restart would not help, so the job fails even if restarts are left.
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, OVERWRITE, DIVERGED, MISTAKE, IN_DOUBT, NO_RESUME)
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, OVERWRITE, DIVERGED, MISTAKE, IN_DOUBT, NO_RESUME, QUIT)
 
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")

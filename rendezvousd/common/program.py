@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 ANY_COMMAND = "--rdzv-conf=same_command=0"
+WORDS_MAX = 8192  # characters of `Command.words`
 
 
 class Program(Struct, frozen=True, kw_only=True, gc=False):
@@ -16,3 +17,5 @@ class Program(Struct, frozen=True, kw_only=True, gc=False):
     is_pod: bool = False
     is_agreed: bool = False
     is_free: bool = False
+    body: str = ""
+    variables: str = ""

@@ -19,6 +19,7 @@ from rendezvousd.common.model import (
     OOM,
     OVERWRITE,
     PROBED,
+    QUIT,
     SPAWN,
     WENT_BACK,
 )
@@ -50,6 +51,7 @@ OPTIONS = {
     NO_PROGRESS: ", again without progress (--no-progress-restarts)",
     WENT_BACK: " (--on-step-loss=fail)",
     DIVERGED: " (--bad-numbers)",
+    QUIT: " (its debugger was quit)",
     MISTAKE: "",
     IN_DOUBT: "",
     OVERWRITE: "",

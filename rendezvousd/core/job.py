@@ -61,6 +61,7 @@ class Job(Struct, frozen=True, kw_only=True):
     gone: InRecord[Map[NodeUid, Departure]] = Map()  # they have left for good
     departures: InRecord[int] = 0
     started_nodes: OnNodes[int] = 0  # launchers that the scheduler has started; 0: unknown
+    expected_nodes: OnNodes[int] = 0  # that may come for the first round; 0: unknown
     counts: Derived[NodeCounts] = NodeCounts()
     parts: Derived[Map[Part, NodeCounts]] = Map()  # of each service, and of each role if the lineup has roles
     domains: Derived[Domains] = Domains()

@@ -201,7 +201,7 @@ def _seal(job: Job, now: float) -> Job:
         ring=ring_of([(node.uid, node.paths) for node in members]),
         pairing=partners.pair(job, members, sealed.round.number),
     )
-    return descriptions.compare(replace(sealed, round=round_), members)
+    return descriptions.compare_variables(descriptions.compare(replace(sealed, round=round_), members), members)
 
 
 def _notice(job: Job, members: list[Node], now: float) -> str:

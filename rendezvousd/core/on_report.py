@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.core.diagnosis import hang_checks, service_output, vitals
-from rendezvousd.core.failures import bad_hosts, late_seats, pauses, silence, unfit, verdicts
+from rendezvousd.core.failures import bad_hosts, giving_up, late_seats, pauses, silence, unfit, verdicts
 from rendezvousd.core.identity import instances
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import ending, member_ends, node_loss, recover, sealing, services
@@ -78,6 +78,7 @@ def _join(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
         return job, None
     is_new = node.uid not in job.nodes
     job = instances.note(job, report, is_new=is_new)
+    job = giving_up.note_wish(sealing.note_expected(job, report.expected_nodes), report)
     if not is_new or not job.failures.hosts.faults:
         return job, node
     node = replace(node, machine=report.machine)

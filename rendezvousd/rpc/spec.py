@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
+from rendezvousd.common.program import WORDS_MAX
 from rendezvousd.common.services import Need, as_service, checked_needs
 from rendezvousd.common.text import one_line
 from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
@@ -38,6 +39,8 @@ _OF_NODE: Final = (
     "options",
     "rescue_wire",
     "in_process",
+    "ends_with_loss",
+    "expected_nodes",
 )
 SHARED_BYTES = 1024  # a longer Spec is not cached
 
@@ -56,6 +59,8 @@ class Specs(Struct, frozen=True):
     machine: str = ""  # the host's name for a scheduler
     in_process: bool = False
     needs: tuple[Need, ...] = ()
+    ends_with_loss: bool = False
+    expected_nodes: int = 0
 
 
 def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
@@ -110,7 +115,8 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
     if spec.service:
         node = replace(node, role=spec.service, is_service=True)
     entry = spec.entry_digest[:ENTRY_BYTES].hex()
-    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process, needs=needs)
+    specs = Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process, needs=needs)
+    return replace(specs, ends_with_loss=spec.ends_with_loss, expected_nodes=min(spec.expected_nodes, spec.max_nodes))
 
 
 def _needs(spec: pb.Spec) -> tuple[Need, ...]:
@@ -137,8 +143,8 @@ def _command(spec: pb.Spec) -> Command | None:
     if not spec.HasField("command"):
         return None
     for field, text in spec.command.ListFields():
-        if len(text) > COMMAND_MAX:
-            raise BadRequest(f"spec.command.{field.name} has {len(text)} characters, more than {COMMAND_MAX}")
+        if len(text) > (limit := WORDS_MAX if field.name == "words" else COMMAND_MAX):
+            raise BadRequest(f"spec.command.{field.name} has {len(text)} characters, more than {limit}")
     return Command(**{name: getattr(spec.command, name) for name in Command.__struct_fields__})
 
 

@@ -1372,6 +1372,8 @@ class Program(google.protobuf.message.Message):
     IS_POD_FIELD_NUMBER: builtins.int
     IS_AGREED_FIELD_NUMBER: builtins.int
     IS_FREE_FIELD_NUMBER: builtins.int
+    BODY_FIELD_NUMBER: builtins.int
+    VARIABLES_FIELD_NUMBER: builtins.int
     name: builtins.str
     """of the script's file, without its folder, or of the module"""
     content: builtins.str
@@ -1387,6 +1389,10 @@ class Program(google.protobuf.message.Message):
     """its role was among the `Assigned.alike_roles` of its last round"""
     is_free: builtins.bool
     """same_command=0: nothing of it is compared"""
+    body: builtins.str
+    """`content` without a first line that begins with "#!". Scripts with the same one are the same"""
+    variables: builtins.str
+    """NAME=DIGEST for each setting in the environment that the script names, each followed by a blank, after a first "." """
     def __init__(
         self,
         *,
@@ -1398,8 +1404,10 @@ class Program(google.protobuf.message.Message):
         is_pod: builtins.bool = ...,
         is_agreed: builtins.bool = ...,
         is_free: builtins.bool = ...,
+        body: builtins.str = ...,
+        variables: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["content", b"content", "first_content", b"first_content", "folder", b"folder", "is_agreed", b"is_agreed", "is_free", b"is_free", "is_pod", b"is_pod", "lineage", b"lineage", "name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["body", b"body", "content", b"content", "first_content", b"first_content", "folder", b"folder", "is_agreed", b"is_agreed", "is_free", b"is_free", "is_pod", b"is_pod", "lineage", b"lineage", "name", b"name", "variables", b"variables"]) -> None: ...
 
 global___Program = Program
 
@@ -2286,6 +2294,8 @@ class Spec(google.protobuf.message.Message):
     SEGMENT_SIZE_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
     NEEDS_FIELD_NUMBER: builtins.int
+    ENDS_WITH_LOSS_FIELD_NUMBER: builtins.int
+    EXPECTED_NODES_FIELD_NUMBER: builtins.int
     min_nodes: builtins.int
     """(job)"""
     max_nodes: builtins.int
@@ -2336,6 +2346,12 @@ class Spec(google.protobuf.message.Message):
     """The node runs this service. It has one slot and no ranks, and its (job) fields count only until a node that trains
     has joined. Empty: the node trains.
     """
+    ends_with_loss: builtins.bool
+    """Its options ask for no fault tolerance. If all nodes say so, the job ends when it loses one and has no spare."""
+    expected_nodes: builtins.int
+    """A first round that is not full waits as long as `last_call_max_ms` for this many nodes, unless the last call is
+    given. 0: it does not
+    """
     @property
     def timeouts(self) -> global___Timeouts:
         """(job)"""
@@ -2380,9 +2396,11 @@ class Spec(google.protobuf.message.Message):
         segment_size: builtins.int = ...,
         service: builtins.str = ...,
         needs: collections.abc.Iterable[global___Need] | None = ...,
+        ends_with_loss: builtins.bool = ...,
+        expected_nodes: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "needs", b"needs", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "service", b"service", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "ends_with_loss", b"ends_with_loss", "entry_digest", b"entry_digest", "expected_nodes", b"expected_nodes", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "needs", b"needs", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "service", b"service", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -2423,6 +2441,9 @@ class Command(google.protobuf.message.Message):
     STEP_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     OWN_RUN_ID_FIELD_NUMBER: builtins.int
+    TIMELESS_FIELD_NUMBER: builtins.int
+    WHOLE_STEP_FIELD_NUMBER: builtins.int
+    WORDS_FIELD_NUMBER: builtins.int
     script: builtins.str
     arguments: builtins.str
     """empty: they may differ between the nodes of a job"""
@@ -2436,6 +2457,12 @@ class Command(google.protobuf.message.Message):
     """Set if the user has not named the job, and other commands may have the same run id. The node then joins no job of
     another command. It uses this run id instead: see Removed.other_command.
     """
+    timeless: builtins.str
+    """`arguments` without the time at which the launcher was started. Empty: they do not have that time"""
+    whole_step: builtins.str
+    """One call of the scheduler that has started max_nodes nodes. Two of them are two commands. Empty: there is none"""
+    words: builtins.str
+    """OPTION:DIGEST for each argument, separated by blanks, to name the first one that differs"""
     def __init__(
         self,
         *,
@@ -2445,8 +2472,11 @@ class Command(google.protobuf.message.Message):
         step: builtins.str = ...,
         user: builtins.str = ...,
         own_run_id: builtins.str = ...,
+        timeless: builtins.str = ...,
+        whole_step: builtins.str = ...,
+        words: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["arguments", b"arguments", "directory", b"directory", "own_run_id", b"own_run_id", "script", b"script", "step", b"step", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["arguments", b"arguments", "directory", b"directory", "own_run_id", b"own_run_id", "script", b"script", "step", b"step", "timeless", b"timeless", "user", b"user", "whole_step", b"whole_step", "words", b"words"]) -> None: ...
 
 global___Command = Command
 
@@ -2860,7 +2890,7 @@ class Failure(google.protobuf.message.Message):
     "no-retry": another start would fail too, so the job ends even if it has restarts left; "no-progress": the same,
     because several rounds in a row have ended without a greater step; "went-back": the same, because it began at an
     earlier step; "overwrite": the same, because it was about to replace a checkpoint without having resumed;
-    "collective": it lives, but its collectives fail.
+    "quit": the same, because its user has quit a debugger; "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
     "no-resume": it was not started, because the checkpoint for it cannot be chosen, so the job fails with 92.

@@ -87,6 +87,8 @@ class FakeNode:
     command: Command | None = None
     release: str = ""
     rescue_wire: int = 0
+    ends_with_loss: bool = False
+    expected_nodes: int = 0
     reached: Map[str, bool] | None = None
     work: Work | None = None
     description: frozenset[tuple[str, str]] = frozenset()
@@ -298,6 +300,8 @@ class FakeNode:
         return NodeReport(
             uid=self.uid,
             name=self.name,
+            ends_with_loss=self.ends_with_loss,
+            expected_nodes=self.expected_nodes,
             job_spec=self.job_spec,
             spec=self.spec,
             needs=self.needs,

@@ -295,7 +295,7 @@ class InvariantChecker(ReportRecords):
             assert not self._is_unfit(seat.uid), "Health: no unfit node has a seat"
         words = [self.words[seat.uid] for seat in round_.seats if seat.uid in self.words]
         programs = [(it.spec.role, it.work.program) for it in words if it.work and it.work.program]
-        versions = {(role, it.name, it.content) for role, it in programs if it.content and not it.is_free}
+        versions = {(role, it.name, it.body or it.content) for role, it in programs if it.content and not it.is_free}
         assert len(versions) == len({it[:2] for it in versions}), "One script"
         _has_shape(after.spec, round_, self.words)
         assert after.spec.min_nodes <= len(round_.seats) <= (after.spec.target_nodes or after.spec.max_nodes)

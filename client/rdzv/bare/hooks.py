@@ -15,6 +15,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 `reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
 `stale_keys` adds the warnings of stale_keys.py and own_port.py.
+`shows=PATH` and `shown=PATH`: see warm/shown_settings.py.
 `crashes` adds nothing to crashes.py and gloo_threads.py, which apply with any hook.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
@@ -49,6 +50,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
 from . import crashes, gloo_threads, lending, own_port, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import ScriptCommand
+from .warm.shown_settings import Shower
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -85,7 +87,7 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             command.before_end = functools.partial(_call_if_imported, target, pid, command.before_end)
         elif place in ("before", "step", "count", "traced", "made"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
-        elif place not in ("start", "early", "crashes"):
+        elif place not in ("start", "early", "crashes", "shows", "shown"):
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
     _add_to_modules(hooks, preloaded)
@@ -98,6 +100,8 @@ def call_start_hooks(wanted: Collection[str]) -> None:
             _function(target)()
         elif place == "early" and (hook := _unless_hidden(target)) is not None:
             hook()
+        elif place == "shows":
+            sys.meta_path.insert(0, Shower(target))
 
 
 def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:

@@ -26,8 +26,9 @@ Messages from the launcher have a field `do`:
     start {id, kind: worker|helper, fork, argv, env, cpus, hooks} + descriptors, which become 0, 1, 2, ... of
                                the new process. For `hooks` see hooks.py, and for `outlived_by` WorkerCommand
     withdraw {}                cancel workers that still wait for the zygote
-    stop {signal, grace_s, next_round, keep, spares}   stop workers and everything else except helpers. `keep` has the ids of
-                               workers that go on, with everything that they have started. `spares`: so does the background
+    stop {signal, grace_s, next_round, keep, spares}
+                               stop workers and everything else except helpers. `keep` has the ids of workers that go
+                               on, with everything that they have started. `spares`: so does the background
     release {}                 exit, and leave the background; see background.py
     skip_grace {}              end the grace of the current stop
     signal {id, signal}        signal one worker that runs its program, and none of its children

@@ -46,18 +46,19 @@ from .hooks import add_hooks, call_start_hooks
 from .script import ScriptCommand
 from .signal_state import Given, set_for_worker
 from .warm import huge_pages
-from .warm.late_settings import Late, Notes, too_late
+from .warm.late_settings import Late, Notes, read_for_good, too_late
 from .warm.preload import known, lesson, process_state, source, surroundings
 from .warm.preload.environment import raw_environment
 from .warm.preload.import_log import ImportLogWriter
 from .warm.preload.importer import Importer, Unfit
 from .warm.quick_exit import QuickExit
 from .warm.script_variables import variables_set_by
+from .warm.shown_settings import shown
 from .wire import CHANGED, Channel, Gone, to_bytes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
     from typing import Any
 
     from .wire import Body
@@ -117,13 +118,16 @@ class Imports:
         self.importer = Importer(report, self.notes.is_too_late)
         self._command, self._script_sets = command, variables_set_by(command, os.environ)
         self.notes.add(self._script_sets)
-        self._check_script(())
+        self._read: set[str] = set()  # variables that imported modules have read for good
+        self._check_script()
         named = [name for name in modules[1:] if not name.startswith("rdzv.")]
         for name in [modules[0], *(name for name in modules[1:] if name not in named)]:
             self._import_base(name)
         if named:
             self.importer.run(lesson.named_task(named, is_slow=False), "--preload")
-        self._check_script(self.importer.environment.touched_by(sys.modules))
+        touched = list(self.importer.environment.touched_by(sys.modules))
+        self._read = read_for_good(self.importer.environment, touched)
+        self._check_script()
         self.importer.hide()
 
     def _import_base(self, name: str) -> None:
@@ -151,9 +155,9 @@ class Imports:
         if task["surroundings"]:  # it has written to most pages, so it shares few with the first zygote
             huge_pages.collapse()
 
-    def _check_script(self, imported: Iterable[str]) -> None:
+    def _check_script(self) -> None:
         """Raise Unfit if the script sets a variable that would have no effect on imported modules."""
-        if names := too_late(self._script_sets, self.importer.environment, imported):
+        if names := too_late(self._script_sets, self._read):
             raise Unfit(
                 f"{self._command.module or os.path.basename(self._command.script)} sets {' and '.join(names)}\n"
                 "To avoid this, set it in the environment of rdzvrun."
@@ -171,9 +175,22 @@ class Imports:
             if request.worker and self.importer.stamps.have_changed():
                 request.reply(CHANGED)
                 request.close()
+            elif self._is_too_late(shown(request.hooks)):
+                request.close()  # without a reply, so the spawner starts a new process
             else:
                 requests.append(request)
         return requests
+
+    def _is_too_late(self, variables: dict[str, str]) -> bool:
+        """Return whether a fork could not apply these variables, and say so once."""
+        if not variables:
+            return False
+        self.notes.add(variables)
+        names = ", ".join(too_late(variables, self._read))
+        if names and (text := f"the script sets {names}, so its workers start as new processes") not in self.notes:
+            self.notes.add([text])
+            os.write(2, f"rdzvrun: {text}; for quick restarts, set it in the environment of rdzvrun\n".encode())
+        return bool(names)
 
 
 # ---------------------------------------------------------------------------------------------------- what it forks

@@ -43,7 +43,10 @@ async def run_blocking(call: Callable[[], T], *, within_s: float | None) -> T:
         with contextlib.suppress(RuntimeError):  # the loop was closed in the meantime
             loop.call_soon_threadsafe(settle, result, error)
 
-    threading.Thread(target=run, name="aside", daemon=True).start()
+    try:
+        threading.Thread(target=run, name="aside", daemon=True).start()
+    except RuntimeError:  # a limit on threads is reached. Most calls take a millisecond, and the job must go on
+        run()
     async with aio.timeout(within_s):
         return await future
 

@@ -57,6 +57,7 @@ spec:
             - {name: RENDEZVOUSD_LINEAGE, value: $(JOB_UID)}  # with --rescue, new pods of this Job resume
             - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
             - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
+            - {name: PET_LOG_LINE_PREFIX_TEMPLATE, value: "[${hostname}:${rank}] "}
           ports:
             - {name: health, containerPort: 8080}
           livenessProbe:

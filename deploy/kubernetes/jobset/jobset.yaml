@@ -74,6 +74,7 @@ spec:
                     - name: RENDEZVOUSD_LINEAGE  # with --rescue, new pods of this JobSet resume
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                     - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
+                    - {name: PET_LOG_LINE_PREFIX_TEMPLATE, value: "[${hostname}:${rank}] "}
                   ports:
                     - {name: health, containerPort: 8080}
                   livenessProbe:

@@ -60,6 +60,7 @@ spec:
                         - {name: PET_RDZV_CONF, value: join_timeout=3600}
                         - {name: RENDEZVOUSD_LINEAGE, value: $(JOBSET_UID)}  # with --rescue, new pods resume
                         - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
+                        - {name: PET_LOG_LINE_PREFIX_TEMPLATE, value: "[${hostname}:${rank}] "}
                       ports:
                         - {name: health, containerPort: 8080}
                       livenessProbe:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from immutables import Map
 
@@ -44,6 +44,30 @@ def compare(job: Job, members: Sequence[Node]) -> Job:
     text = cut(text, ALERT_BYTES - 64).replace("\n", " ")
     job = alerts.remember(job, odd=Map(odd))
     return job if any(it.text == text for it in alerts.standing(job)) else alerts.add(job, NODES_DIFFER, text)
+
+
+def compare_variables(job: Job, members: Sequence[Node]) -> Job:
+    """Raise an alert if a new member has another value of a variable that the script names, and on which the members of
+    the last round agreed. Variables that differed among those belong to a host."""
+    known = {it.uid: set(it.program.variables.split()) for it in members if it.program and it.program.variables}
+    if not known:
+        return job
+    shared, named = job.diagnosis.shared_variables, job.diagnosis.named_variables
+    has_survivor = bool(shared) and any(it.member for it in members)
+    for node in (it for it in members if has_survivor and not it.member and it.uid in known):
+        names = _names(shared - known[node.uid]) | (_names(known[node.uid]) - named)
+        if names:
+            text = f"node {node.name} has another value of {listed(sorted(names))} than the members of the last round"
+            job = alerts.add(job, NODES_DIFFER, cut(text, ALERT_BYTES - 64).replace("\n", " "))
+            break
+    shared = frozenset(set.intersection(*known.values()))
+    return alerts.remember(
+        job, shared_variables=shared, named_variables=frozenset(_names(set().union(*known.values())))
+    )
+
+
+def _names(variables: Iterable[str]) -> set[str]:
+    return {it.partition("=")[0] for it in variables}
 
 
 def _differences(odd: dict[str, str], usual: dict[str, str]) -> str:

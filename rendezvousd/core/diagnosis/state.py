@@ -82,6 +82,8 @@ class JobDiagnosis(Struct, frozen=True, kw_only=True):
     alerts: InHistory[tuple[Alert, ...]] = ()  # the newest last
     over: InHistory[frozenset[str]] = frozenset()  # kinds whose last alert no longer applies
     odd: InHistory[Map[str, str]] = Map()  # by node uid: how its description differs, for people
+    shared_variables: Transient[frozenset[str]] = frozenset()  # the words of `Program.variables` that all members have
+    named_variables: Transient[frozenset[str]] = frozenset()  # the names that any of them has
     retry: Transient[Retry | None] = None
     healed: Transient[frozenset[str]] = frozenset()  # names of nodes whose odd replica has got the majority's weights
     round: Transient[int] = 0  # that `of_round` belongs to

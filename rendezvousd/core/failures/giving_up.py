@@ -1,4 +1,4 @@
-"""Fail a job that cannot form a round, or whose rounds all break at once (End)."""
+"""Fail a job that cannot form a round, whose rounds all break at once, or that must not lose a node (End)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.ending import too_few_due_at
+from rendezvousd.core.membership.node import NodeReport
+from rendezvousd.core.round import Round
+
+_LOSSES = (CauseKind.NODE_LOST, CauseKind.NODE_LEFT)
 
 
 def fail_if_hopeless(job: Job, now: float) -> Job:
@@ -24,6 +28,9 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     """
     if job.ending is not None or job.cause_open:
         return job
+    if (loss := _fatal_loss(job)) is not None:
+        text = f"{loss.text}; with --max-restarts=1 or more, a job waits for another node"
+        return end_failed(job, replace(loss, text=text), now)
     spec = job.spec
     due_at = too_few_due_at(job)
     if due_at is not None and now >= due_at:
@@ -42,6 +49,39 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
         text = f"{count} rounds in a row lasted under {short_s:g} s; last: {last.text}"
         return end_failed(job, replace(last, kind=CauseKind.SHORT_ROUNDS, text=text), now)
     return job
+
+
+def note_wish(job: Job, report: NodeReport) -> Job:
+    """Remember whether an admitted node has asked for fault tolerance. One such node decides for its job."""
+    ends = report.ends_with_loss and job.failures.ends_with_loss is not False
+    return (
+        job
+        if ends is job.failures.ends_with_loss
+        else replace(job, failures=replace(job.failures, ends_with_loss=ends))
+    )
+
+
+def _fatal_loss(job: Job) -> Cause | None:
+    """Return the loss of a member that ends the job. None: there is none.
+
+    Rule "No tolerance": If no node has asked for fault tolerance, and the job has no spare, the loss of a member ends
+    it. A node that an operator removes, or whose workers have succeeded, is no loss.
+    Why: Such a script may not resume. It would hold its allocation in vain, or start again and overwrite its model.
+    Checked in tests/daemon/unit/core/failures/test_no_tolerance.py.
+    """
+    round_ = job.round
+    if not job.failures.ends_with_loss or round_ is None or not job.nodes or round_.admitted:
+        return None
+    loss = next((cause for cause in round_.causes if cause.kind in _LOSSES), None)
+    return None if loss is None or _has_spare(job, round_) else loss
+
+
+def _has_spare(job: Job, round_: Round) -> bool:
+    """A launcher that was started after the break, or in the place of a member, is no spare."""
+    assert round_.broken_at is not None
+    names = {seat.name for seat in round_.seats}
+    others = (node for node in job.nodes.values() if node.uid not in round_.index and node.name not in names)
+    return any(node.leaving is None and (node.started_at or 0.0) <= round_.broken_at for node in others)
 
 
 def apart_due_at(job: Job) -> float | None:

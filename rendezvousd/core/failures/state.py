@@ -40,5 +40,6 @@ class JobFailures(Struct, frozen=True, kw_only=True):
     unfit_due_at: Transient[Map[str, float]] = Map()  # by node uid: when an unfit node is evaluated next
     unfit_basis: Transient[tuple[bool, ...]] = ()  # what those evaluations depend on
     pauses: OnNodes[Pauses] = NO_PAUSES  # see pauses.py
+    ends_with_loss: OnNodes[bool | None] = None  # no node has asked for fault tolerance; None: none has reported
     late_round: OnNodes[int] = 0  # since which workers are no forks; 0: they may be
     has_excused_slots: Transient[bool] = False  # see `Recap.blames_slots`

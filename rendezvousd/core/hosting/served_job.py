@@ -10,7 +10,7 @@ from msgspec import Struct
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.common.text_tags import OTHER_HOST
 from rendezvousd.core.errors import BadRequest, NotServed
-from rendezvousd.core.membership.command import Command, is_same
+from rendezvousd.core.membership.command import Command, first_difference, is_same
 from rendezvousd.core.membership.node import NodeReport
 
 NO_RUN_ID = "--rdzv-id is missing: name this job, with the same name on all of its nodes"
@@ -70,6 +70,7 @@ class Hosting(Struct, frozen=True, kw_only=True):
             return (
                 f"a job with another script or other arguments has this port; {OTHER_PORT}; "
                 f"to run both as one job, give them the same --rdzv-id{self._how_to_end()}"
+                f"{first_difference(command, self.command)}"
             )
         return ""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from rendezvousd.common.text import NAMES_MAX, age_text, listed
 from rendezvousd.common.text_tags import OF_COMMANDS, OF_SUBMISSIONS
 from rendezvousd.core.job import Job
+from rendezvousd.core.membership.command import first_difference
 from rendezvousd.core.membership.member_ends import cure_for_shared
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.membership.state import MembershipEnd
@@ -60,8 +61,9 @@ def _entries(nodes: Sequence[Node]) -> str:
     if not others:
         return ""
     different = [node for those in others for node in those]
+    where = first_difference(different[0].command, first[0].command)
     differ = "differs" if len(different) == 1 else "differ"
-    return f"{OF_COMMANDS}: {_names(different)} {differ} from {_names(first)}"
+    return f"{OF_COMMANDS}: {_names(different)} {differ} from {_names(first)}{where}"
 
 
 def _addresses(nodes: Sequence[Node]) -> str:

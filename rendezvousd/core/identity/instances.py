@@ -154,7 +154,16 @@ def other_command(job: Job, report: NodeReport) -> bool:
     if command is None or not command.own_run_id or job.identity.command is None or _other_submission(job, report):
         return False
     known = chain((job.identity.command,), (node.command for node in job.nodes.values()))
+    if command.whole_step and job.ending is None and _is_of_other_step(job, command.whole_step):
+        return True
     return not any(it is not None and is_same(command, it) for it in known)
+
+
+def _is_of_other_step(job: Job, step: str) -> bool:
+    """Return whether the nodes of the job are of another call of the scheduler that has brought all nodes of a job. A
+    step that repeats a broken one continues its job."""
+    first = next(iter(job.nodes.values()), None) if job.running is not None or job.round is None else None
+    return first is not None and first.command is not None and first.command.whole_step not in ("", step)
 
 
 def kept_apart(job: Job, report: NodeReport) -> bool:

@@ -7,13 +7,15 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from rendezvousd.common.alert_kinds import NODES_DIFFER
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.program import ANY_COMMAND
 from rendezvousd.common.text import listed
+from rendezvousd.core.diagnosis import alerts
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.admit import DAEMON, block
 from rendezvousd.core.membership.census import ScriptCall, Version
-from rendezvousd.core.membership.command import NOT_RUN, SCRIPTS_MAX, was_run
+from rendezvousd.core.membership.command import NOT_RUN, SCRIPTS_MAX, differ_only_in_time, first_difference, was_run
 from rendezvousd.core.membership.counts import holds_seat, update_node
 from rendezvousd.core.membership.node import Departure, Node
 from rendezvousd.core.membership.state import Ending
@@ -34,6 +36,7 @@ def _vote(job: Job, now: float) -> Job:
 
     Rule "One script": Of the contents of a script with one name and role, only one gets seats: that of most members,
     then that of the last round, then that of most nodes. The other nodes wait outside, and read their scripts again.
+    A `#!` line does not count.
     Why: Two versions would train as one model. A file server may show an edit to some hosts later than to others.
     Checked in tests/daemon/unit/core/identity/test_programs.py.
 
@@ -50,7 +53,13 @@ def _vote(job: Job, now: float) -> Job:
     for version in filter(None, dict.fromkeys(node.counted.version for node in nodes)):
         rivals[version.role, version.name].append(version)
     winners = {max(those, key=lambda it: (members[it], it.content in last, versions[it])) for those in rivals.values()}
-    outvoted = frozenset(versions) - winners
+    bodies = {
+        it: (it.role, it.name, node.program.body)
+        for node in nodes
+        if (it := node.counted.version) and node.program and node.program.body
+    }
+    winning = {bodies[it] for it in winners if it in bodies}
+    outvoted = frozenset(it for it in versions if it not in winners and bodies.get(it) not in winning)
     if outvoted == job.outvoted:
         return job
     changed, job = outvoted ^ job.outvoted, replace(job, outvoted=outvoted)
@@ -112,7 +121,7 @@ def _refuse_newcomers(job: Job, limits: Limits) -> Job:
 
     Rule "Same arguments": If at least two members of a role have the same script and arguments, and no member differs,
     a later node of that role needs them too, as long as such a member is left. A pod is exempt, and so is a node with
-    the submission or the lineage of these members.
+    the submission or the lineage of these members, or whose arguments differ only in its own time of start.
     Why: Old and new arguments would train as one model. A scheduler's launchers may get the name of their host or pod.
     Checked in tests/daemon/unit/core/identity/test_programs.py.
 
@@ -128,13 +137,18 @@ def _refuse_newcomers(job: Job, limits: Limits) -> Job:
         if (call := node.counted.new) is not None and call in odd and not holds_seat(job, node):
             members = [it for it in present if it.counted.agreed and it.spec.role == call.role]
             if members and not _is_exempt(node, members):
-                refusal = Departure(by=DAEMON, reason=_difference(call, members), exit_code=USAGE)
+                what, where = _difference(call, members), first_difference(node.command, members[0].command)
+                cure = f"start all nodes again with the new command, or give {ANY_COMMAND} if they are meant to differ"
+                refusal = Departure(by=DAEMON, reason=f"this node has {what}; {cure}{where}", exit_code=USAGE)
                 job = block(job, node.uid, refusal, limits)
+                job = alerts.add(job, NODES_DIFFER, f"node {node.name} was refused; it has {what}{where}")
     return job
 
 
 def _is_exempt(node: Node, members: Sequence[Node]) -> bool:
     assert node.program is not None
+    if node.command and members[0].command and differ_only_in_time(node.command, members[0].command):
+        return True
     lineages = {it.program.lineage for it in members if it.program is not None} - {""}
     submissions = {it.submission for it in members} - {""}
     return node.program.is_pod or node.program.lineage in lineages or node.submission in submissions
@@ -142,10 +156,7 @@ def _is_exempt(node: Node, members: Sequence[Node]) -> bool:
 
 def _difference(call: ScriptCall, members: Sequence[Node]) -> str:
     is_same_script = any(it.counted.agreed is not None and it.counted.agreed.script == call.script for it in members)
-    return (
-        f"this node has {'other arguments' if is_same_script else 'another script'} than {_names(members)}; "
-        f"start all nodes again with the new command, or give {ANY_COMMAND} if they are meant to differ"
-    )
+    return f"{'other arguments' if is_same_script else 'another script'} than {_names(members)}"
 
 
 # ---------------------------------------------------------------------------------------------------- the success

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import zip_longest
 
 from msgspec import Struct
 from msgspec.structs import replace
+
+from rendezvousd.common.text import one_line
 
 SCRIPTS_MAX = 8  # of one job, in its record
 OTHER_COMMAND = "another command has this run id"
@@ -20,6 +23,9 @@ class Command(Struct, frozen=True, kw_only=True):
     directory: str = ""
     step: str = ""
     own_run_id: str = ""
+    timeless: str = ""
+    whole_step: str = ""
+    words: str = ""
 
 
 def is_same(one: Command, other: Command) -> bool:
@@ -28,7 +34,24 @@ def is_same(one: Command, other: Command) -> bool:
         return False
     if (one.step and one.step == other.step) or not (one.arguments and other.arguments):
         return True
-    return (one.arguments, one.directory) == (other.arguments, other.directory)
+    has_same_arguments = one.arguments == other.arguments or differ_only_in_time(one, other)
+    return has_same_arguments and one.directory == other.directory
+
+
+def differ_only_in_time(one: Command, other: Command) -> bool:
+    """Return whether two commands have one script, and the same arguments apart from the times of their starts."""
+    return bool(one.timeless) and (one.script, one.timeless) == (other.script, other.timeless)
+
+
+def first_difference(one: Command | None, other: Command | None) -> str:
+    """Return a text that begins with "; " and names the first argument that differs. Empty: it is unknown."""
+    if one is None or other is None or one.script != other.script or not (one.words and other.words):
+        return ""
+    for number, (ours, theirs) in enumerate(zip_longest(one.words.split(), other.words.split(), fillvalue="")):
+        if ours != theirs:
+            option = ours.rpartition(":")[0] or theirs.rpartition(":")[0]
+            return f"; argument {number} differs first" + (f" ({one_line(option[:64])})" if option else "")
+    return ""
 
 
 def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:
@@ -38,7 +61,7 @@ def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:
     for command in commands:
         if command is None:
             return ()
-        first = found.setdefault(command.script, command)
+        first = found.setdefault(command.script, replace(command, words=""))
         if first.arguments not in ("", command.arguments):
             found[command.script] = replace(first, arguments="")
     return tuple(found.values())

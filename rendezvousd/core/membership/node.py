@@ -132,6 +132,8 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     release: str = ""  # empty: unknown
     rescue_wire: int = 0  # see Spec in rendezvous.proto
     in_process: bool = False  # the same
+    ends_with_loss: bool = False  # the same
+    expected_nodes: int = 0  # the same
     host: str = ""  # the address that it connects from; empty: unknown
     token: str = ""  # the name of its token; empty: the daemon requires none
     user: int | None = None  # the uid of its connection; None: unknown, or it does not count

@@ -15,6 +15,7 @@ from rendezvousd.core.membership.counts import recompute
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.membership.ranks import assign_ranks, seat_index
 from rendezvousd.core.round import Round
+from rendezvousd.core.settings import Timing
 
 STARTED_S = 600.0  # a cold node may need minutes to import its image
 _OF_LAST_CALL = frozenset({"last_call_s", "last_call_max_s"})
@@ -98,9 +99,26 @@ def _last_call_ends_at(job: Job) -> float:
     assert job.enough_at is not None
     timing = job.spec.timing
     cap_at = job.enough_at + timing.last_call_max_s
-    if job.counts.unready:
+    if job.counts.unready or _expects_more(job):
         return cap_at  # an admitted node that is not ready yet is waited for until the limit
     return min(cap_at, max(job.last_arrival_at, job.enough_at - timing.last_call_s) + timing.last_call_s)
+
+
+def _expects_more(job: Job) -> bool:
+    """Return whether further nodes may come for the first round.
+
+    Rule "Full last call": The first round of a range waits for the longest last call, unless all nodes that can come
+    are there, or the user has set the last call.
+    Why: A node that comes later stops the workers, and the first lines of the script run twice.
+    Checked in tests/daemon/unit/core/failures/test_no_tolerance.py.
+    """
+    is_default = "last_call_s" not in job.spec.given and job.spec.timing.last_call_s == Timing().last_call_s
+    return job.round is None and is_default and job.counts.usable < job.expected_nodes
+
+
+def note_expected(job: Job, count: int) -> Job:
+    """Remember the greatest number of nodes that a launcher expects."""
+    return replace(job, expected_nodes=count) if count > job.expected_nodes else job
 
 
 def note_enough(job: Job, now: float) -> Job:

@@ -93,11 +93,14 @@ def test_a_hosted_daemon_serves_no_other_job(jobs: JobHarness) -> None:
     port = free_port()
     host = jobs.launch("host", "1", run_id="mine", endpoint=f"localhost:{port}")
     jobs.world(1)
-    other = jobs.launch("other", "1", run_id="theirs", endpoint=f"localhost:{port}")
+    other = jobs.launch("other", "1:2", run_id="theirs", endpoint=f"localhost:{port}")
     assert other.ends() == USAGE
     other.prints("node host hosts this daemon for job 'mine': use another port for job 'theirs'")
+    alone = jobs.launch("alone", "1", run_id="alone", endpoint=f"localhost:{port}")
+    jobs.world(1, run="alone")
+    assert alone.printed("so this one runs as with --standalone")
     jobs.order("finish")
-    assert host.ends() == 0
+    assert (host.ends(), alone.ends()) == (0, 0)
 
 
 def test_a_port_of_another_program_is_a_usage_error(jobs: JobHarness) -> None:

@@ -26,10 +26,10 @@ def numbered(data: bytes, workers: int) -> list[int]:
     """Return how many lines of each worker arrived. Each line must be whole and in order."""
     seen = [0] * workers
     for line in data.splitlines():
-        found = re.fullmatch(rb"\[host:(\d)\] (\d) (\d+) (x*)", line)
+        found = re.fullmatch(rb"(\d) (\d+) (x*)", line)
         assert found, line
-        rank, number = int(found[1]), int(found[3])
-        assert (rank, number, len(found[4])) == (int(found[2]), seen[rank], number % 150)
+        rank, number = int(found[1]), int(found[2])
+        assert (number, len(found[3])) == (seen[rank], number % 150)
         seen[rank] += 1
     return seen
 
@@ -96,14 +96,16 @@ def test_a_console_that_is_read_late_and_the_log_files_are_complete(jobs: JobHar
     launcher = start(jobs, "--nproc-per-node=2", *logs, SPEAKER, "torrent", str(lines), stdout=theirs)
     os.close(theirs)
     wait_for_output(jobs, 0, 1)
-    assert numbered(read_all(ours), 2) == [lines] * 2
+    data = read_all(ours)
+    assert data.count(b"[default1]:1 ") == lines
+    assert numbered(data.replace(b"[default1]:", b""), 2) == [lines] * 2
     assert launcher.ends() == 0
     (log,) = jobs.directory.glob("*/attempt_0/1/stdout.log")
     assert [int(line.split()[1]) for line in log.read_bytes().splitlines()] == list(range(lines))
 
 
 def test_a_worker_that_dies_in_the_middle_of_a_line(jobs: JobHarness) -> None:
-    launcher = start(jobs, "--nproc-per-node=2", SPEAKER, "dies")
+    launcher = start(jobs, "--nproc-per-node=2", "--log-line-prefix-template=[host:${rank}] ", SPEAKER, "dies")
     assert launcher.ends() == 128 + 9
     out = out_of(launcher.log).read_text().splitlines()
     assert sorted(out) == ["[host:0] out of 0", "[host:1] a whole line", "[host:1] and a half", "[host:1] out of 1"]
@@ -143,7 +145,7 @@ def test_a_secondary_failure_has_one_line(jobs: JobHarness, console: str, folded
 def test_the_console_of_rank_0(jobs: JobHarness) -> None:
     launcher = start(jobs, "--nproc-per-node=3", "--console=rank0", SPEAKER, "both")
     assert launcher.ends() == 0
-    assert out_of(launcher.log).read_text() == "[host:0] out of 0\n"
+    assert out_of(launcher.log).read_text() == "out of 0\n"
     assert set(re.findall(r"^\[host:\d\] .*$", launcher.text(), re.MULTILINE)) == {
         f"[host:{rank}] err of {rank}" for rank in range(3)
     }

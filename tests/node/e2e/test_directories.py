@@ -101,7 +101,7 @@ def test_a_full_log_directory_fails_no_write_and_hides_no_error(jobs: JobHarness
     assert launcher.summary()[-1].strip() == "why"
     assert launcher.text().count("No space left on device") == 1
     launcher.prints(f"^warning: {(2 * 100 - 64) * 512 + 1} lines were dropped from the log files")
-    assert launcher.text().splitlines().count("y") == (2 * 100 * 512 if streams == "--tee=3" else 0)
+    assert launcher.text().splitlines().count("[default0]:y") == (2 * 100 * 512 if streams == "--tee=3" else 0)
 
 
 @pytest.mark.slow

@@ -68,7 +68,9 @@ def test_instance_nodes_of_two_allocations_share_the_job_that_both_name_and_all_
         node.prints(
             r"^warning: this job has nodes of 2 submissions: (4711 \(a\), 4712 \(b\)|4712 \(b\), 4711 \(a\)); if they"
         )
-        node.prints(r"^warning: not all nodes run the same script and arguments: (b differs from a|a differs from b)$")
+        node.prints(
+            r"^warning: not all nodes run the same script and arguments: (b differs from a|a differs from b); arg"
+        )
     assert "not all nodes run the same" in jobs.job().explain
     jobs.order("finish")
     assert [node.ends() for node in nodes] == [0, 0]

@@ -301,7 +301,11 @@ def test_a_host_with_an_old_module_is_named_and_sighup_stops_nothing(jobs: JobHa
         (jobs.directory / name / "train.py").write_text("import os, settings\nos.kill(os.getpid(), 1)")
     hosts.boot("n1")
     hosts.boot("n2", before=f"mount --bind {jobs.directory}/old {jobs.directory}/work")
-    command = hosts.run("rdzvrun", "--hosts=n1,n2", "train.py", directory=jobs.directory / "work")
+    refused = hosts.run("rdzvrun", "--hosts=n1,n2", "train.py", directory=jobs.directory / "work")
+    assert refused.ends() == 2
+    assert refused.printed("^the job does not start: .*settings.py of n2 differs from that of this command")
+    line = ("rdzvrun", "--hosts=n1,n2", "--rdzv-conf=same_command=0", "train.py")
+    command = hosts.run(*line, directory=jobs.directory / "work")
     assert command.ends() == 0
     assert command.printed("^warning: n2: settings.py differs from the copy of this command")
 

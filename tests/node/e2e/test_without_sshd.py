@@ -53,9 +53,9 @@ def test_a_burst_arrives_whole_through_a_slow_reader_and_a_lost_connection(jobs,
     command.prints("^n2 is back$")
     data += read_all(ours)
     assert command.ends() == 0
-    for rank, host in enumerate((b"[n1:0]", b"[n2:1]")):
-        expected = [b"%s %d %d %s" % (host, rank, it, b"x" * (it % 150)) for it in range(lines)]
-        assert [line for line in data.splitlines() if line.startswith(host)] == expected
+    for rank in (0, 1):
+        expected = [b"%d %d %s" % (rank, it, b"x" * (it % 150)) for it in range(lines)]
+        assert [line for line in data.splitlines() if line.startswith(b"%d " % rank)] == expected
 
 
 def test_a_setting_that_would_stay_behind_is_refused_until_it_is_sent(jobs, env):

@@ -57,7 +57,7 @@ MORE = {
     "--console": "rdzvrun.md#the-console",
     "--hang-timeout": "../troubleshooting/hangs-and-alerts.md#hangs",
     "--exit-codes": "rdzvrun.md#exit-codes",
-    "--isolate": "rdzvrun.md#no-process-is-left-behind",
+    "--isolate": "rdzvrun.md#processes-that-a-script-leaves",
     "--chaos": "rdzvrun.md#faults-on-purpose",
     "--drain-grace": "../clusters/spot-instances.md#the-deadline",
     "--no-progress-restarts": "../troubleshooting/crashes.md#a-failure-that-repeats",

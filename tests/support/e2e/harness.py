@@ -44,6 +44,7 @@ HASTY = (*STAND_IN, "--hasty")
 WITH_STORE = (*STAND_IN, "--store")
 # Short times, where they do not matter for the test. All nodes of a job must have the same.
 CONF = {"last_call_timeout": "1", "growth_delay": "1"}
+WAITS_FOR_NODES = {"spare_timeout": "86400"}  # a job that expects spares outlives a lost node, also without restarts
 ALL_AT_FIRST = {"last_call_timeout": "60"}  # the first round has the most nodes, also if one starts slowly
 STEPS = 5  # training continues if it makes this many further steps
 
@@ -163,7 +164,7 @@ class JobHarness:
         before: Sequence[str] = (),
     ) -> LauncherProcess:
         """Start a node of this name, at the last started daemon by default."""
-        conf_text = ",".join(f"{k}={v}" for k, v in {**CONF, **(conf or {})}.items())
+        conf_text = ",".join(f"{k}={v}" for k, v in {**CONF, **WAITS_FOR_NODES, **(conf or {})}.items())
         where = self.daemons[-1].endpoint if endpoint is None else endpoint
         counts = [f"--nnodes={nnodes}", f"--nproc-per-node={nproc}", f"--max-restarts={restarts}"]
         desired_state = [f"--rdzv-endpoint={where}", f"--rdzv-id={run_id}", f"--rdzv-conf={conf_text}"]

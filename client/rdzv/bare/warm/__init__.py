@@ -12,4 +12,5 @@ huge_pages.py          makes forks of the zygote cheaper
 quick_exit.py          ends a forked worker quickly
 late_settings.py       applies settings that the script makes after the preload
 script_variables.py    finds variables that a script sets, from its source
+shown_settings.py      and from a first round of new processes
 """

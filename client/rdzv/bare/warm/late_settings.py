@@ -2,8 +2,8 @@
 
 Modules read variables during their import (preload/environment.py), and libraries when they are loaded. If the script
 has changed such a variable since, its effect is applied here. If this is not possible, workers must start as new
-processes. The zygote knows this from the script's source (`too_late`). If it does not, the worker ends, and
-its round begins again.
+processes. The zygote knows this from the script's source, or from its first round (`too_late`). If it does not, the
+worker ends, and its round begins again.
 """
 
 from __future__ import annotations
@@ -173,11 +173,15 @@ class Late:
             torch.set_num_threads(count)
 
 
-def too_late(variables: Mapping[str, str], environment: ImportEnvironment, modules: Iterable[str]) -> list[str]:
+def read_for_good(environment: ImportEnvironment, modules: Iterable[str]) -> set[str]:
+    """Return the variables that these imported modules have read, and cannot read again."""
+    return {it for name in modules if is_final(name, sys.modules[name]) for it in environment.reads(name)}
+
+
+def too_late(variables: Mapping[str, str], by_modules: set[str]) -> list[str]:
     """Return those of these variables whose new value would have no effect on imported modules. They are given with
-    their values; empty: unknown. `modules`: what is imported. Variables of libraries count in any case."""
-    read = {name for names in _BY_LIBRARIES.values() for name in names.split()}
-    read.update(*(environment.reads(name) for name in modules if is_final(name, sys.modules[name])))
+    their values; empty: unknown. `by_modules`: of `read_for_good`. Variables of libraries count in any case."""
+    read = {name for names in _BY_LIBRARIES.values() for name in names.split()} | by_modules
     found = read.intersection(variables) | _read_by_loaded_libraries(variables)
     return sorted(found.difference(_EFFECTS, _THREADS, _KNOBS))
 

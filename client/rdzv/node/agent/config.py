@@ -32,6 +32,7 @@ class Config(Struct, frozen=True, kw_only=True):
     serves_stores: bool = True  # False: an offer is only a free port
     stop_grace_s: float = 30.0
     join_timeout_s: float = 600.0  # give up after this long without a daemon and without workers
+    ends_with_loss: bool = False  # it has asked for no fault tolerance
     has_worker_lease: bool = False  # workers end with their lease (--on-daemon-loss=stop)
     # leave after this long without the daemon, even if workers run; None: never
     daemon_loss_timeout_s: float | None = None

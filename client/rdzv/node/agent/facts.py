@@ -37,6 +37,7 @@ class DaemonAway(Struct, frozen=True, kw_only=True):
 
 class ScriptRead(Struct, frozen=True):
     content: str  # a digest; empty: it cannot be read
+    body: str = ""  # see Program in rendezvous.proto
 
 
 class WorkersLooked(Struct, frozen=True, kw_only=True):

@@ -342,6 +342,10 @@ def no_daemon_found(endpoints: str, tried_s: float, error: str, worker_group: Wo
     return _gave_up(text, worker_group)
 
 
+def host_is_gone(name: str) -> str:
+    return f"job failed: node {name} is gone, and the daemon with it; with --max-restarts=1 or more, a job waits for it"
+
+
 def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | None) -> Exit:
     """Return the Exit of a node whose daemon could store no change for `tried_s`. If its own workers failed, their
     failure sets the exit code."""

@@ -15,9 +15,12 @@ rendezvous.py         where the nodes meet
 several_addresses.py  endpoints that a launch script has made of several addresses
 command.py            what a node runs, for the daemon to compare
 script_source.py      reads the source of the script
+first_fork.py         whether that source lets a first round be forked
+tolerance.py          what the options imply about nodes that come late or are lost
+variables.py          which variables are settings of a script, and which ones the hosts of --hosts get
 nesting.py            keeps a launcher in a worker out of that worker's job
 job_size.py           finds a job with fewer nodes than its user has started
-confines.py           the limits that the launcher inherits: CPUs, open files, locked memory
+confines.py           the limits that the launcher inherits: CPUs, threads, open files, locked memory
 devices.py            counts accelerators for --nproc-per-node
 numa.py               finds the CPUs for --numa-binding
 chaos.py              deliberate faults

@@ -230,3 +230,13 @@ def parser() -> argparse.ArgumentParser:
             for spelling in argument.spellings[1:]:  # with underscores, and without a line in the help
                 group.add_argument(spelling, dest=argument.dest, help=argparse.SUPPRESS, **kind)
     return parser
+
+
+def broken_line(last_word: str) -> str:
+    """Return a line about the trace of a broken launch file, of which the shell complains only after the job, if at
+    all. Empty: there is none."""
+    if last_word.endswith("\r"):
+        return "the last argument ends with a carriage return; convert the Windows line ends of the launch file"
+    if last_word in (" ", "\t"):
+        return "the last argument is a blank; if it follows a backslash, the next lines of the launch file are lost"
+    return ""

@@ -1,4 +1,4 @@
-"""Limits that the launcher inherits: CPUs, open files, locked memory, and a shell that swallows SIGTERM."""
+"""Limits that the launcher inherits: CPUs, threads, open files, locked memory, and a shell that swallows SIGTERM."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ FILES_WANTED = 65536  # not more, because some programs close each possible desc
 FILES_LOW = 1024
 _SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh")
 CPUS_PER_WORKER = 3  # the training and the copy of a step both spin while they wait for a GPU, and data must load
+OWN_TASKS, TASKS_PER_WORKER = 24, 4  # processes and threads of a launcher, and of an idle worker with torch
 _ROOT = Path("/")
 
 
@@ -35,7 +36,8 @@ def raise_limits() -> None:
 
 def warnings(workers: int, root: Path = _ROOT) -> list[str]:
     """Return a line for each limit that harms a node with this many workers. `root`: the folder with /proc and /sys."""
-    return [it for it in (_few_cpus(workers, root), _few_files(), swallowed_sigterm(root)) if it]
+    lines = (_few_cpus(workers, root), _few_files(), _few_tasks(workers, root), swallowed_sigterm(root))
+    return list(filter(None, lines))
 
 
 def cpu_count(root: Path = _ROOT) -> int:
@@ -62,6 +64,19 @@ def _quotas(root: Path) -> Iterator[float]:
         words = [word for name in names for word in cgroup.read(name).split()]
         if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
             yield int(words[0]) / int(words[1])
+
+
+def _few_tasks(workers: int, root: Path) -> str:
+    needed = OWN_TASKS + TASKS_PER_WORKER * workers
+    limits = {"ulimit -u": (resource.getrlimit(resource.RLIMIT_NPROC)[0], 0)} if os.geteuid() else {}
+    for cgroup in cgroups("pids", root):
+        most, used = cgroup.read("pids.max"), cgroup.read("pids.current")
+        if most.isdecimal() and used.isdecimal():
+            limits[f"{cgroup.folder}/pids.max"] = (int(most), int(used))
+    for name, (limit, taken) in limits.items():
+        if limit >= 0 and limit - taken < needed:
+            return f"this node needs at least {needed} further processes and threads, and {name} is {limit}: raise it"
+    return ""
 
 
 def _few_files() -> str:

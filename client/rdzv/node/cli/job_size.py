@@ -19,6 +19,8 @@ def check_size(options: Options, line: CommandLine, environ: Mapping[str, str]) 
     if not options.warns_of_size or "nnodes" in line.given or line.flag("standalone") or ASKED_NODES in environ:
         return
     hosts, tasks = slurm.step_size(environ)
+    if max(hosts, tasks) > 1 and slurm.is_below_first_task(environ):
+        return  # it gets the warning
     mpirun = mpi.started(environ)
     starter = "srun" if max(hosts, tasks) > 1 else "mpirun"
     started = max(hosts, tasks) if starter == "srun" else mpirun.size

@@ -7,6 +7,7 @@ its agent are built from the result alone, so both launchers join and host a job
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
@@ -17,7 +18,15 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
 from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.cli.arguments import UsageError
-from rdzv.node.cli.command import Command, EntryPoint, describe, scheduler_step, working_directory
+from rdzv.node.cli.command import (
+    Command,
+    EntryPoint,
+    describe,
+    digest_of,
+    scheduler_step,
+    timeless_digest,
+    working_directory,
+)
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf
 from rdzv.node.schedulers import slurm
 from rdzv.node.schedulers.allocation import scheduler_host, scheduler_job, scheduler_submission
@@ -77,6 +86,10 @@ class NodeOptions:
     topology: str = ""  # the user's label, or the scheduler's
     command: Command | None = None  # None: unknown, because the workers run a function
     entry_digest: bytes = b""
+
+    # rdzvrun sets these when it knows its place; see Spec in rendezvous.proto.
+    ends_with_loss: bool = False
+    expected_nodes: int = 0
 
     @property
     def place(self) -> Rendezvous:
@@ -171,14 +184,23 @@ def _command(given: NodeOptions, entry: EntryPoint, environ: Mapping[str, str]) 
     default endpoint. Nodes with a role or with services are meant to run different commands."""
     is_shared = (given.is_default_endpoint or slurm.is_in_job(environ)) and not given.run_id and not given.role
     is_shared = is_shared and not given.has_services
-    follows = given.is_default_endpoint and given.node_rank  # it means the job of node 0
-    return describe(
+    follows = given.node_rank and (given.is_default_endpoint or (is_shared and given.is_master_addr))  # node 0's job
+    whole_call = slurm.whole_call(environ, given.max_nodes) if is_shared else ()
+    command = describe(
         entry.name,
         None if follows else entry.args,
         directory=working_directory(),
         step=scheduler_step(environ) if given.max_nodes > 1 else "",
         shared_run_id=scheduler_job(environ) if is_shared else None,
     )
+    if given.max_nodes > 1 and not follows:
+        command = replace(command, timeless=timeless_digest(entry.args, time.time()))
+    if whole_call:
+        step = digest_of(*whole_call)
+        command = replace(
+            command, whole_step=step, own_run_id=f"{scheduler_job(environ)}-{digest_of(command.own_run_id, step)[:8]}"
+        )
+    return command
 
 
 def _random_id() -> str:

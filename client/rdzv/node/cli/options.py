@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Literal
 
@@ -76,6 +76,7 @@ class Options(NodeOptions):
     duplicate_stdout_filters: tuple[str, ...] = ()
     duplicate_stderr_filters: tuple[str, ...] = ()
     start_method: Literal["zygote", "exec"] = "zygote"
+    vouches_for_forks: bool = field(default=False, compare=False)  # the user has named the zygote, or a module for it
     counts_steps: bool = True  # of torch's optimizers, without an option
     reports_steps: bool = False  # the same with --progress=optimizer, which makes each one count as rdzv.progress()
     step_pattern: str = ""  # of --progress=output
@@ -281,6 +282,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         run_path=run_path,
         is_source=forkable,
         start_method=_start_method(line, forkable, notes),
+        vouches_for_forks=line.text("start_method") == "zygote" or bool(options.preload),
         **_progress_fields(line, forkable, notes),
         warns_of_size=not line.flag("no_size_warning"),
         learns_imports=not line.flag("no_learn_imports"),

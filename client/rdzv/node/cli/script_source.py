@@ -32,7 +32,7 @@ def sources(options: Options) -> list[str]:
 
 def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, str]:
     """Return the texts of `sources` by their paths. `folders`: further ones in which modules are looked up."""
-    files, folders = _first_files(options, folders)
+    files, folders = first_files(options, folders)
     paths = list(files)
     seen: set[tuple[str, str]] = set()
     is_folder = cache(os.path.isdir)
@@ -47,7 +47,7 @@ def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, st
             is_possible = not packages or any(is_folder(os.path.join(place, *packages)) for place in places)
             if is_possible and key not in seen and len(seen) < MODULES_MAX:
                 seen.add(key)
-                found = _module(places, name)
+                found = module_file(places, name)
                 paths += found.keys() - files.keys()
                 files |= found
     return files
@@ -55,7 +55,7 @@ def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, st
 
 def uses_only_stdlib(options: Options) -> bool:
     """Return whether the script's source shows that it imports nothing but the standard library."""
-    text = "\n".join(_first_files(options, ())[0].values())
+    text = "\n".join(first_files(options, ())[0].values())
     is_standard = all(name.partition(".")[0] in sys.stdlib_module_names for name in _imported(text))
     return bool(text) and is_standard and not _LOADS_CODE.search(text)
 
@@ -75,11 +75,17 @@ def as_script(options: Options) -> Options:
 
 def script_digest(options: Options) -> str:
     """Return the digest of the script's text as it is now. Empty: it has no file here."""
+    return script_digests(options)[0]
+
+
+def script_digests(options: Options) -> tuple[str, str]:
+    """Return `script_digest`, and the same without a `#!` line, in which pip writes the path of an environment."""
     options = as_script(options)
     with suppress(OSError):  # NFS then asks its server whether another file has the script's name
         os.scandir(os.path.dirname(options.training_script) or os.curdir).close()
-    files, _ = _first_files(options, ())
-    return text_digest(*files.values()) if files else ""
+    files, _ = first_files(options, ())
+    bodies = (text.partition("\n")[2] if text.startswith("#!") else text for text in files.values())
+    return (text_digest(*files.values()), text_digest(*bodies)) if files else ("", "")
 
 
 def text_digest(*texts: str) -> str:
@@ -87,12 +93,12 @@ def text_digest(*texts: str) -> str:
     return hashlib.sha256("\0".join(texts).encode(errors="replace")).hexdigest()[:16]
 
 
-def _first_files(options: Options, folders: Sequence[str]) -> tuple[dict[str, str], list[str]]:
+def first_files(options: Options, folders: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Return the text of the script or the module by its path, and the folders in which it finds modules."""
     name = options.training_script
     if options.module:
         folders = ["", *folders]
-        return _module(folders, name) | _module(folders, f"{name}.__main__"), folders
+        return module_file(folders, name) | module_file(folders, f"{name}.__main__"), folders
     return {name: text} if (text := read_source(name)) else {}, [os.path.dirname(name), *folders]
 
 
@@ -107,7 +113,7 @@ def _imported(text: str) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def _module(folders: Sequence[str], name: str) -> dict[str, str]:
+def module_file(folders: Sequence[str], name: str) -> dict[str, str]:
     """Return the text of a module by its path. Empty: none of the folders has it."""
     stems = (os.path.join(folder, *name.split(".")) for folder in folders)
     paths = (stem + end for stem in stems for end in (".py", "/__init__.py"))

@@ -146,6 +146,8 @@ def identity(options: NodeOptions, node_uid: str) -> LauncherIdentity:
         version=rdzv.__version__,
         rescue_wire=RESCUE_WIRE if options.rescue else 0,
         in_process=options.recovery == "inprocess",
+        ends_with_loss=options.ends_with_loss,
+        expected_nodes=options.expected_nodes,
         options=_needs_daemon(options),
         command=None if options.command is None else pb.Command(**asdict(options.command)),
     )

@@ -135,10 +135,13 @@ class Session:
         retry_max_s: float | None = None,
         streams_before: int = 0,
         watch: LeaderWatch | None = None,
+        on_other_job: Callable[[], None] | None = None,
     ) -> None:
         """`progress`, `startup`, `tally`: return what messages carry for people. `streams_before`: how many streams
-        this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
-        self._watch = watch
+        this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`.
+        `on_other_job`: is called before a refusal if that daemon serves another command, and this one has its own run
+        id."""
+        self._watch, self._on_other_job = watch, on_other_job
         self._on_logs_wanted = on_logs_wanted
         self._on_profiles = on_profiles
         self._endpoints = tuple(endpoints)
@@ -482,6 +485,9 @@ class Session:
     def _follow_run_id(self, message: pb.DesiredState) -> None:
         """Change to this command's own run id if the daemon asks for it, and raise _Left. Add it to later replies."""
         if message.removed.other_command and self._identity.spec.command.own_run_id:
+            if self._watch is not None and self._on_other_job is not None:
+                self._on_other_job()
+                raise _Refused(agent_messages.refused(message.removed.reason))
             self._identity = convert.with_own_run_id(self._identity)
             self._own_run_id = self._identity.run_id
             raise _Left(message.removed.reason)

@@ -10,6 +10,7 @@ from functools import partial
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
+from rdzv.net.address import outward_address
 from rdzv.net.arbiters import Etcd, Folder
 from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
 from rdzv.net.interfaces import host_address
@@ -123,7 +124,10 @@ def host_plan(options: NodeOptions) -> HostPlan | None:
 def needs_host_address(options: NodeOptions) -> bool:
     """Return whether this node hosts a daemon at localhost for other hosts, and was given no address. The route to such
     a daemon does not show the address."""
-    return options.local_addr is None and (plan := host_plan(options)) is not None and plan.rule.is_open
+    if options.local_addr is not None or (plan := host_plan(options)) is None:
+        return False
+    is_any_address = options.has_peers and options.endpoints[0].host == "0.0.0.0"
+    return plan.rule.is_open or (is_any_address and outward_address() is None)
 
 
 def host_hint(options: NodeOptions) -> str:

@@ -6,6 +6,7 @@ context.py         what each helper gets from it
 signals.py         receives its signals, and passes some on to the workers
 hosted.py          the daemon that it may host
 loopback_watch.py  warns if other nodes cannot reach that daemon
+other_place.py     where it goes if its endpoint belongs to another job
 joined.py          the launcher of a process that has called `rdzv.join()`
 
 The workers:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv.node.agent import facts, orders
+from rdzv.node.cli.first_fork import SafeImports
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
+from rdzv.node.output.stdio import routings
 from rdzv.node.processes import facts as process_facts
 from rendezvousd.common.releases import MixedReleasesError
 
@@ -17,8 +19,9 @@ if TYPE_CHECKING:
 class WorkerCommands:
     """Passes on to `Workers` what the agent knows of a round, and prints where the log files are."""
 
-    def __init__(self, node: NodeContext, hosted: HostedDaemon) -> None:
+    def __init__(self, node: NodeContext, hosted: HostedDaemon, safe_imports: SafeImports) -> None:
         self._node, self._hosted = node, hosted
+        self._must_show = safe_imports is SafeImports.NONE  # a first round, whether its workers may be forks
         self._log_dir_printed = ""
 
     async def prepare(self, workers: Workers, order: orders.Spawn) -> list[process_facts.WorkerCommand] | None:
@@ -30,6 +33,8 @@ class WorkerCommands:
         desired_state = agent.desired_state
         if (group := agent.worker_group) is not None:
             workers.expect(group.verdict)
+        shows = self._must_show and (desired_state is None or desired_state.cause is None)
+        self._must_show = False
         try:
             commands = await workers.commands(
                 order,
@@ -37,7 +42,8 @@ class WorkerCommands:
                 endpoint=self._hosted.address,
                 job_uid=agent.watermark.job_uid,
                 address=self._node.session().address,
-                may_fork=not agent.remembered.late_round,
+                may_fork=not agent.remembered.late_round and not shows,
+                shows=shows,
             )
         except MixedReleasesError as error:
             self._node.apply(facts.LeaveRequested(signal=0, reason=str(error)))
@@ -49,3 +55,6 @@ class WorkerCommands:
         if path and path != self._log_dir_printed:
             self._log_dir_printed = path
             self._node.inform(f"log files: {path}")
+            options = self._node.options
+            if options.logs_specs is None and not any(it.logged for it in routings(options, 0).values()):
+                self._node.inform("without --tee or --redirects, they do not have the output of the workers")

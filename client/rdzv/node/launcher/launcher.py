@@ -28,7 +28,7 @@ from rdzv.node.cli.services import MacroError
 from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
 from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import NotServing
-from rdzv.node.launcher import draining
+from rdzv.node.launcher import draining, other_place
 from rdzv.node.launcher.commands import WorkerCommands
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.launcher.hosted import HostedDaemon
@@ -66,6 +66,7 @@ class Launcher(NodeDriver):
     _session: Session
     _claiming: asyncio.Task[None] | None = None
     _why_command = ""  # that explains the failed job again
+    next_options: Options | None = None  # after `run`: its place belongs to another job, so it runs again with these
     _never_replaced = False  # see the agent's Config
 
     def __init__(
@@ -107,7 +108,7 @@ class Launcher(NodeDriver):
         )
         self._signals = LauncherSignals(node, self._parts)
         self._ends = WorkerEnds(node, self._parts)
-        self._commands = WorkerCommands(node, hosted)
+        self._commands = WorkerCommands(node, hosted, self._parts.safe_imports)
         self._reporter = ReportWriter(options, self._environ, argv, began_at)
         self._processing = asyncio.Lock()
         self._is_urgent = False  # the grace of the present stop is over
@@ -138,7 +139,13 @@ class Launcher(NodeDriver):
             notes.append(messages.lives_on(self._parts.supervisor.background))
         if self._parts.workers is not None and (loss := self._parts.workers.stdio.loss) and not end.code:
             end = replace(end, text=messages.succeeded_without_output(loss), lacks_output=True)
-        self._print_end(end, notes)
+        was_refused = bool(self._agent.refused) and self._agent.desired_state is None
+        if was_refused and self._parts.has_met_other_job:
+            self.next_options = other_place.with_own_run_id(self._options)
+        elif was_refused:
+            self.next_options = await other_place.without_endpoint(self._options)
+        if self.next_options is None:
+            self._print_end(end, notes)
         return end
 
     async def _start_up(self) -> None:

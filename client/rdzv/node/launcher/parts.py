@@ -26,6 +26,7 @@ from rdzv.node.agent import step as agents
 from rdzv.node.agent.config import Config
 from rdzv.node.agent.failures import bad_host
 from rdzv.node.cli.chaos import run_chaos
+from rdzv.node.cli.first_fork import SafeImports, safe_imports
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.hosting.host_plan import host_hint
@@ -105,12 +106,13 @@ class LauncherParts:
         options, environ, tasks = node.options, node.environ, node.tasks
         self._node, self._began_at, self._never_replaced = node, began_at, never_replaced
         self.hosted = hosted
+        self.has_met_other_job = False  # see Session
+        self.safe_imports = safe_imports(options)
+        forks_first = options.start_method == "zygote" and self.safe_imports is not SafeImports.NONE
         self.loopback = LoopbackWatch(node, hosted)
         self._timers = file_timer.timers(environ, node.warn)
-        self.stores: StoreServer | FreePorts = (
-            StoreServer(fork=options.start_method == "zygote") if serves_stores else FreePorts()
-        )
-        self.startup = StartupWatch(node.apply_soon, node.warn)
+        self.stores: StoreServer | FreePorts = StoreServer(fork=forks_first) if serves_stores else FreePorts()
+        self.startup = StartupWatch(node.apply_soon, node.warn, self.safe_imports)
         self.link = MemberLink(tasks, lambda: node.agent() if node.has_started() else None, node.apply)
         self.script = ScriptWatch(options, tasks, node.apply_soon)
         self.survey = NodeSurvey(options, environ, tasks, node.apply_soon, node.warn, self.link.answer)
@@ -200,6 +202,7 @@ class LauncherParts:
             local_addr=local_addr,
             watch=self.hosted.watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
+            on_other_job=self._note_other_job,
         )
         earlier = await rescues.start(node.tasks, self.workers.pages, self.supervisor)
         config = replace(
@@ -317,6 +320,9 @@ class LauncherParts:
         self.script.read(older_than_s=FRESH_S)
         await self.script.wait()
         return words
+
+    def _note_other_job(self) -> None:
+        self.has_met_other_job = True
 
     def _is_ready(self) -> bool:
         return not self._node.has_started() or bad_host.is_ready(self._node.agent())

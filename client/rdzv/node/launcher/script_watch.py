@@ -15,13 +15,15 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts
 from rdzv.node.agent.membership import program
 from rdzv.node.agent.state import Agent
+from rdzv.node.cli import variables
 from rdzv.node.cli.command import digest_of, working_directory
 from rdzv.node.cli.options import Options
-from rdzv.node.cli.script_source import as_script, script_digest
+from rdzv.node.cli.script_source import as_script, script_digests, sources
 from rdzv.node.schedulers.allocation import LINEAGE
 from rdzv.node.schedulers.kubernetes import is_pod
 from rendezvousd.common import aio
 from rendezvousd.common.program import Program
+from rendezvousd.common.vitals import ALERT_BYTES
 
 AGAIN_S = 2.0  # between two reads while the script is compared
 FRESH_S = 0.25  # workers start without a further read
@@ -41,7 +43,10 @@ class ScriptWatch:
         options = self._options
         if not self._is_needed:
             return None
-        content = await run_blocking(partial(script_digest, options), within_s=None)
+        content, body = await run_blocking(partial(script_digests, options), within_s=None)
+        settings = (
+            await run_blocking(partial(_settings, options, environ), within_s=None) if options.max_nodes > 1 else ""
+        )
         self._read_at = self._now()
         name = os.path.basename(as_script(options).training_script)
         return Program(
@@ -52,6 +57,8 @@ class ScriptWatch:
             lineage=digest_of(environ[LINEAGE]) if environ.get(LINEAGE) else "",
             is_pod=is_pod(environ),
             is_free=not options.rdzv_conf.same_command,
+            body=body,
+            variables=settings,
         )
 
     def follow(self, agent: Agent) -> None:
@@ -72,4 +79,11 @@ class ScriptWatch:
             await asyncio.wait([self._reading], timeout=within_s)
 
     async def _read(self) -> None:
-        self._apply(facts.ScriptRead(await run_blocking(partial(script_digest, self._options), within_s=None)))
+        self._apply(facts.ScriptRead(*await run_blocking(partial(script_digests, self._options), within_s=None)))
+
+
+def _settings(options: Options, environ: Mapping[str, str]) -> str:
+    """Return `Program.variables`. A digest is too short to confirm a guess. Blocks."""
+    named = variables.named_in(sources(as_script(options)), variables.select(environ, ()).settings, environ)
+    text = ". " + "".join(f"{name}={digest[:4]} " for name, digest in named.items() if name.isascii())
+    return text[: text.rfind(" ", 0, ALERT_BYTES) + 1]

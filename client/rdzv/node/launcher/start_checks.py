@@ -9,9 +9,11 @@ from functools import partial
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
+from rdzv.net.worker_paths import find_paths
 from rdzv.node.agent import facts, model
 from rdzv.node.agent.diagnosis import symptoms
 from rdzv.node.agent.state import Agent
+from rdzv.node.cli.devices import has_nvidia_driver
 from rdzv.node.cli.options import Options
 from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import how_to_install, other_environment
@@ -38,8 +40,10 @@ class StartChecks:
         self._options, self._environ, self._tasks = options, environ, tasks
         self._agent, self._apply, self._warn = agent, apply, warn
         self._has_named_environment = False
+        self._has_checked_interfaces = False
         self._last_failure: model.Failure | None = None
         self._looking: asyncio.Task[None] | None = None
+        self._checking: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Warn of a script that will put all workers on one device, and of a batch script that starts only one node."""
@@ -56,6 +60,10 @@ class StartChecks:
                 self._warn(text)
 
     def worker_failed(self, ended: facts.WorkerEnded) -> None:
+        group = self._agent().worker_group
+        if not self._has_checked_interfaces and group is not None and not group.assignment.has_peers:
+            self._has_checked_interfaces = True  # with several nodes, the survey does this before the start
+            self._check_interfaces()
         if self._has_named_environment or self._options.no_python or not symptoms.is_import_error(ended.text):
             return
         if symptoms.lacks_rdzv(ended.text):
@@ -64,6 +72,16 @@ class StartChecks:
         elif text := other_environment(self._environ):
             self._has_named_environment = True
             self._warn(text)
+
+    def _check_interfaces(self) -> None:
+        async def check() -> None:
+            with suppress(OSError):  # TimeoutError is one
+                look = partial(find_paths, self._environ, "", has_gpus=has_nvidia_driver(self._environ))
+                if missing := (await run_blocking(look, within_s=FILE_S)).missing:
+                    self._warn(f"this host has {missing}; name one of these")
+
+        if any(name.endswith("_SOCKET_IFNAME") for name in self._environ):
+            self._checking = self._tasks.create_task(check())
 
     def follow(self) -> None:
         """Look here for a file that a worker has missed. Call this after each step of the agent."""
@@ -86,8 +104,8 @@ class StartChecks:
 
     async def end(self) -> None:
         """Return when the last lines are printed."""
-        if self._looking is not None:
-            await self._looking
+        for task in filter(None, (self._looking, self._checking)):
+            await task
 
     async def _look_for(self, path: str, text: str) -> None:
         with suppress(TimeoutError):

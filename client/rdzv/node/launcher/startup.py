@@ -13,6 +13,7 @@ from rdzv.compat import debug_log
 from rdzv.node import messages
 from rdzv.node.agent import facts
 from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
+from rdzv.node.cli.first_fork import SafeImports
 from rdzv.node.processes.facts import Learning, PreloadRefused, SlowImport, WorkerImported, ZygoteEnded
 from rendezvousd.common.model import Resumed, WaitReason
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 # A node that has waited this long without a running round also learns. Most first rounds form sooner.
 GATHERING_S = 5.0
+NEW_START_S = 20.0  # the start of workers that are no forks is over by then, if they show no step
 
 
 @dataclass(slots=True)
@@ -43,8 +45,11 @@ class _Round:
 
 
 class StartupWatch:
-    def __init__(self, apply: Callable[[facts.Fact], None], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, apply: Callable[[facts.Fact], None], warn: Callable[[str], None], safe_imports: SafeImports
+    ) -> None:
         self._apply, self._warn = apply, warn
+        self._learns_early = safe_imports is not SafeImports.TORCH  # the first round would get the learned modules
         self._now = asyncio.get_running_loop().time
         self._learning = Learning(state="off")
         self._round: _Round | None = None
@@ -75,13 +80,22 @@ class StartupWatch:
         desired = agent.desired_state
         if agent.worker_group is not None:
             self._time(agent.worker_group)
+            if not self._reads_source and workers is not None and self._has_started_new(agent.worker_group, workers):
+                self._reads_source = True
+                supervisor.learn_from_source(workers.hooks())
         elif not self._reads_source and desired is not None and isinstance(desired.status, Waiting):
             self._waits_since = self._waits_since or self._now()
             if desired.status.reason in (WaitReason.SPARE, WaitReason.GROWING) or (
-                self._now() >= self._waits_since + GATHERING_S
+                self._learns_early and self._now() >= self._waits_since + GATHERING_S
             ):
                 self._reads_source = True
                 supervisor.learn_from_source(workers.hooks() if workers is not None else ())
+
+    def _has_started_new(self, group: WorkerGroup, workers: Workers) -> bool:
+        """Return whether workers that are no forks have got past their start, which learning must not slow down."""
+        if not workers.has_shown_settings or group.started_at is None:
+            return False
+        return workers.pages.first_step_at() is not None or self._now() >= group.started_at + NEW_START_S
 
     def _time(self, group: WorkerGroup) -> None:
         now, it = self._now(), self._round

@@ -58,9 +58,9 @@ from rdzv.node.processes.interpreter import is_recent, other_release
 from rdzv.node.processes.scratch import Scratch, location
 from rendezvousd.common.host_memory import with_limit
 from rendezvousd.common.memory import limit_bytes
-from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
+from rendezvousd.common.model import ALONE, NO_RETRY, OOM, QUIT, SPAWN, Progress
 from rendezvousd.common.releases import MixedReleasesError
-from rendezvousd.common.text import exception_at, was_cut
+from rendezvousd.common.text import exception_at, headline, was_cut
 from rendezvousd.common.verdicts import RoundVerdict
 
 _RAISED = 1  # Python's exit code after an exception
@@ -122,6 +122,7 @@ class Workers:
         self._interfaces = interfaces
         self._before_round = before_round
         self._further_args: tuple[str, ...] = ()  # of this round
+        self.has_shown_settings = False  # the first round had new processes, so the zygote has learned nothing
         self.is_guarded = False  # the next workers get rdzv.api.checkpoints.guard
         self._interface_variables: dict[str, str] = {}  # of this round
 
@@ -131,10 +132,18 @@ class Workers:
         return self.stdio.log_dir.path
 
     async def commands(
-        self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str, may_fork: bool
+        self,
+        order: orders.Spawn,
+        *,
+        run_id: str,
+        endpoint: str,
+        job_uid: str,
+        address: str,
+        may_fork: bool,
+        shows: bool = False,
     ) -> list[WorkerCommand] | None:
         """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
-        `continue_round`. Other nodes reach this host at `address`.
+        `continue_round`. Other nodes reach this host at `address`. `shows`: see rdzv.bare.warm.shown_settings.
         Raises OSError, MixedReleasesError, and ValueError for a missing device. `started` must be called after it."""
         seat, survivors = order.assignment, order.survivors
         self.survivors.keep_only(survivors)
@@ -156,6 +165,7 @@ class Workers:
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate
             hooks += (f"reader={os.getpid()}", "stale_keys") if needs_stacks else ("stale_keys",)
+        hooks += await self._settings_hooks(shows=shows)
         for local_rank in range(seat.slots):
             env = worker_environment(
                 environ,
@@ -196,6 +206,12 @@ class Workers:
                 )
             )
         return commands
+
+    async def _settings_hooks(self, *, shows: bool) -> tuple[str, ...]:
+        self.has_shown_settings |= shows
+        folder = await self._scratch_dir() if self.has_shown_settings and is_recent(self._environ) else ""
+        is_usable = folder and not set(folder) & set(",:")  # these separate the parts of hooks
+        return (f"{'shows' if shows else 'shown'}={folder}/settings",) if is_usable else ()
 
     def expect(self, verdict: RoundVerdict) -> None:
         """Note the verdict about the last round, before `commands`."""
@@ -320,6 +336,8 @@ class Workers:
                 text, victim = self._text(fact, "")
                 kind = self._kind_of_exit(fact)
             self._explain(fact.local_rank, text)
+            if victim and not kind and self.pages.has_returned():
+                kind = ALONE
             if kind == OOM:
                 text = with_limit(text, limit_bytes())
             elif fact.signal in CRASH_SIGNALS and self._options.no_python and CRASH not in text and not victim:
@@ -407,7 +425,8 @@ class Workers:
     def _read_failure(self, fact: WorkerExited) -> tuple[str, bool, str, str]:
         """Return the text of a failure, whether it is secondary, its kind, and the lines before it. Blocks."""
         text, victim = self._text(fact, self._error_files[fact.local_rank])
-        return text, victim, self._kind(fact), preceding_output(self.stdio.last_bytes(fact.local_rank))
+        kind = self._kind(fact) or (QUIT if headline(text).endswith("bdb.BdbQuit") else "")
+        return text, victim, kind, preceding_output(self.stdio.last_bytes(fact.local_rank))
 
     def _text(self, fact: WorkerExited, path: str) -> tuple[str, bool]:
         """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.

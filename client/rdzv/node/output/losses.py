@@ -19,13 +19,7 @@ class LossReporters(NamedTuple):
 
 
 class Losses:
-    """The lost output of one launcher, or of the command of `--hosts`.
-
-    Rule "No silent loss": Lines of stdout that have reached neither the console nor a log file turn a success into
-    exit code 92. Other lost lines get a warning. A reader that has left has lost nothing.
-    Why: Many scripts print their results, and a part of them looks like all of them.
-    Checked in tests/node/unit/output/test_losses.py.
-    """
+    """The lost output of one launcher, or of the command of `--hosts`."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         """`warn` may be called in any thread."""
@@ -34,7 +28,13 @@ class Losses:
         self.of_stdout = ""  # why no destination has all of it; empty: one has
 
     def watch(self, *, is_stdout: bool, is_shown: bool = True, is_logged: bool = False) -> LossReporters:
-        """Return the reporters for one stream. `is_stdout`: it has a worker's stdout, perhaps with its stderr."""
+        """Return the reporters for one stream. `is_stdout`: it has a worker's stdout, perhaps with its stderr.
+
+        Rule "No silent loss": Lines of stdout that have reached neither the console nor a log file turn a success into
+        exit code 92. Other lost lines get a warning. A reader that has left has lost nothing.
+        Why: Many scripts print their results, and a part of them looks like all of them.
+        Checked in tests/node/unit/output/test_losses.py.
+        """
         intact = {place for place, is_used in (("console", is_shown), ("log", is_logged)) if is_used}
 
         def lose(place: str, why: str) -> None:

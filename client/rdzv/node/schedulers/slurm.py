@@ -96,6 +96,17 @@ def shared_call(environ: Mapping[str, str]) -> tuple[str, ...]:
     return (_job(environ)[0], step) if several and step and not _is_shell(environ) else ()
 
 
+def whole_call(environ: Mapping[str, str], nodes: int) -> tuple[str, ...]:
+    """Return what identifies this call of `srun` if it has started at least this many tasks. Empty otherwise."""
+    step = environ.get("SLURM_STEP_ID", "")
+    return (_job(environ)[0], step) if step and step_size(environ)[1] >= nodes else ()
+
+
+def is_below_first_task(environ: Mapping[str, str]) -> bool:
+    """Return whether a script that is task 0 of its step has started this process. It may be the only task to do so."""
+    return environ.get("SLURM_PROCID") == "0" and environ.get("SLURM_TASK_PID") != str(os.getpid())
+
+
 def with_cpus(cpus: int) -> str:
     """Return the advice that gives each launcher this many CPUs."""
     return f"srun --cpus-per-task={cpus}"

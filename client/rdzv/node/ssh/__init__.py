@@ -4,7 +4,6 @@
 
 hosts.py        reads --hosts and --hostfile
 plan.py         derives the options of each launcher
-variables.py    decides which variables the hosts get. Pure
 protocol.py     the messages between the command, a tether and a shim
 course.py       decides which hosts start, which start again, and when and how the command ends. Pure
 

@@ -173,7 +173,7 @@ class SshJob:
         if self._begin is Begin.START and len(ready) < least:
             self._screen.inform(f"the job does not start: {len(ready)} of {len(verdicts)} hosts can run it")
             return course.refusal_code(list(verdicts.values()), least)
-        if self._begin is Begin.START and (objections := opening.objections(plan, ready, self._script)):
+        if self._begin is Begin.START and (objections := opening.objections(plan, ready, self._script, self._files)):
             for text in objections:
                 self._screen.inform(f"the job does not start: {text}")
             return USAGE

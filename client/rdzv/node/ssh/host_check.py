@@ -18,12 +18,13 @@ from msgspec.structs import replace
 
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
+from rdzv.node.cli import variables
 from rdzv.node.cli.devices import BrokenHost
 from rdzv.node.cli.options import Options, UsageError, parse
 from rdzv.node.cli.script_source import as_script, project_files, read_source, script_digest, text_digest
 from rdzv.node.processes import interpreter
 from rdzv.node.schedulers.allocation import scheduler_host
-from rdzv.node.ssh import shim, variables
+from rdzv.node.ssh import shim
 from rdzv.node.ssh.host_files import HostFiles
 from rdzv.node.ssh.protocol import Fitness, HostFacts, Running, TetherTask, notice_of
 from rendezvousd.common.text import listed
@@ -158,13 +159,13 @@ def _with_program(host: HostFacts, request: TetherTask, options: Options) -> Hos
     files = program_files(options, request.path)
     named = variables.named_in(files.values(), request.settings, os.environ)
     program = text_digest(*(part for pair in sorted((files | named).items()) for part in pair))
-    warnings = (*_other_code(request.files), *host.warnings)
-    return replace(host, script=script, program=program, named=named, warnings=warnings)
+    found = digests({path: read_source(path) for path in request.files})
+    paths = [path for path, digest in request.files.items() if found[path] != digest]
+    warnings = (*_other_code(paths), *host.warnings)
+    return replace(host, script=script, program=program, named=named, warnings=warnings, files=found | digests(files))
 
 
-def _other_code(wanted: Mapping[str, str]) -> list[str]:
-    found = digests({path: read_source(path) for path in wanted})
-    paths = [path for path, digest in wanted.items() if found[path] != digest]
+def _other_code(paths: list[str]) -> list[str]:
     verb = "differs" if len(paths) == 1 else "differ"
     return [f"{listed(paths)} {verb} from the copy of this command; nothing is copied to the hosts"] if paths else []
 

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 import rdzv
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.net import credentials
+from rdzv.node.cli import variables
 from rdzv.node.output.marks import Marked
-from rdzv.node.ssh import backlog, course, protocol, variables
+from rdzv.node.ssh import backlog, course, protocol
 from rdzv.node.ssh.protocol import (
     Fitness,
     LauncherEnd,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
-from rdzv.node.ssh import course, variables
+from rdzv.node.cli import variables
+from rdzv.node.cli.script_source import text_digest
+from rdzv.node.ssh import course
 from rdzv.node.ssh.course import Begin
 from rdzv.node.ssh.plan import SshPlan
 from rdzv.node.ssh.protocol import CommandJob, HostFacts, Running
@@ -16,11 +18,14 @@ _AFTER_SUCCESS = {
     Begin.COLLECTED: ", and an earlier command has had that result",
     Begin.UNKNOWN_SUCCEEDED: ", and no host remembers with which program",
 }
+_COPY = "copy it to all hosts, or give --rdzv-conf=same_command=0 if that is meant"
+_MISSING = text_digest("")
 OTHER_COMMAND = "another command is about to start this job; waiting for it"
 
 
-def objections(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -> list[str]:
-    """Return why the job must not start on these hosts, which could all run it. `script`: as for course.begin."""
+def objections(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str, files: Mapping[str, str]) -> list[str]:
+    """Return why the job must not start on these hosts, which could all run it. `script`: as for course.begin.
+    `files`: the digests of the command's own copies of the project's files."""
     destinations = {node.name: node.destination for node in plan.nodes}
     twins = (
         (name, f"{_leftover(other, destinations[name])}; to run both, give this one another --rdzv-id")
@@ -28,7 +33,19 @@ def objections(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -> li
         for other in host.others
         if course.is_twin(other, plan.job, plan.folder, is_named=plan.is_named)
     )
-    return list(filter(None, [*course.by_text(twins), _other_scripts(plan, hosts, script), lacking(plan, hosts)]))
+    other_code = _other_scripts(plan, hosts, script) or _other_modules(plan, hosts, files)
+    return list(filter(None, [*course.by_text(twins), other_code, lacking(plan, hosts)]))
+
+
+def _other_modules(plan: SshPlan, hosts: Mapping[str, HostFacts], files: Mapping[str, str]) -> str:
+    """A host that lacks a file has no other version of it, and may import an installed package instead."""
+    copies = {"this command": files} | {name: host.files for name, host in hosts.items()}
+    for path in dict.fromkeys(path for found in copies.values() for path in found):
+        first, *others = [name for name, found in copies.items() if found.get(path, _MISSING) != _MISSING] or [""]
+        others = [name for name in others if copies[name][path] != copies[first][path]]
+        if others and plan.options.rdzv_conf.same_command:
+            return f"{path} of {listed(others)} differs from that of {first}; {_COPY}"
+    return ""
 
 
 def _other_scripts(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -> str:
@@ -37,10 +54,7 @@ def _other_scripts(plan: SshPlan, hosts: Mapping[str, HostFacts], script: str) -
     others = [name for name in others if copies[name] != copies[first]]
     if not others or not plan.options.rdzv_conf.same_command:
         return ""
-    return (
-        f"the script of {listed(others)} differs from that of {first}; copy it to all hosts, "
-        "or give --rdzv-conf=same_command=0 if that is meant"
-    )
+    return f"the script of {listed(others)} differs from that of {first}; {_COPY}"
 
 
 def lacking(plan: SshPlan, hosts: Mapping[str, HostFacts]) -> str:

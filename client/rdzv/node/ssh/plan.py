@@ -19,10 +19,10 @@ from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.options import Options, check_alone
 from rdzv.node.cli.rendezvous import with_place
 from rdzv.node.cli.values import as_name, as_nnodes
+from rdzv.node.cli.variables import GPUS, ForwardedVariables, select
 from rdzv.node.output.stdio import PREFIX_TEMPLATE
 from rdzv.node.ssh.hosts import SshHost, parse_file, parse_list
 from rdzv.node.ssh.protocol import CommandJob
-from rdzv.node.ssh.variables import GPUS, ForwardedVariables, select
 from rendezvousd.common.text import listed
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.values import whole

@@ -137,6 +137,7 @@ class HostFacts(Struct, frozen=True, kw_only=True):
     has_claim: bool = False  # no other command is about to start the same job here
     script: str = ""  # the digest of its copy; empty: it has none
     program: str = ""  # the digest of its copy of the project's files, and of `named`
+    files: dict[str, str] = {}  # the digest of each of these files, by its path
     named: dict[str, str] = {}  # see variables.named_in
     kept: tuple[str, ...] = ()  # variables to which its login gives other values
     warnings: tuple[str, ...] = ()

@@ -60,7 +60,7 @@ class Tether:
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _outlast_shutdown)
         to_shim: socket.socket | None = None
-        with contextlib.suppress(queue.Empty):
+        try:
             while (order := self._orders.get(timeout=self._request.patience_s)) is not None:
                 if order.start is not None and to_shim is None:
                     if order.may_start:
@@ -75,6 +75,9 @@ class Tether:
                 if to_shim is not None:
                     with contextlib.suppress(OSError):  # the relay notices the end
                         to_shim.sendall(encode(order))
+        except queue.Empty:  # the command shows the last line as the reason
+            sys.stderr.write(f"this command was silent for {self._request.patience_s:g} s (join_timeout)\n")
+            sys.stderr.flush()
 
     def _send_stored_end(self) -> None:
         files = HostFiles(self._request.job, self._request.node_name)

@@ -112,6 +112,8 @@ LINES: dict[str, list[str]] = {
     "lacks_output": [WARNINGS + messages.lacks_output("No space left on device")],
     "succeeded_without_output": [messages.succeeded_without_output("No space left on device")],
     "waits_for_reader": [WARNINGS + messages.waits_for_reader(300)],
+    "lives_on": [messages.lives_on(("sh (pid 123456)",))],
+    "host_is_gone": [agent_messages.host_is_gone("node-a")],
     "nothing_stored": [agent_messages.nothing_stored(600, "etcd is out of space", None).text],
     "store_failed": [WARNINGS + agent_messages.store_failed("its process died")],
     "store_unusable": [agent_messages.store_unusable("its process died")],

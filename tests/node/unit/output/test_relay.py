@@ -275,7 +275,6 @@ def test_a_pipe_that_is_not_read_slows_the_worker_down_and_gets_all_lines() -> N
         await writer.flush()
         writer.close()
         assert reader.end().replace(b"[host:0] ", b"") == written
-        assert not writer.loss
 
     run(story)
 
@@ -284,7 +283,8 @@ def test_a_signal_ends_the_wait_for_a_reader_and_that_is_a_loss(monkeypatch) -> 
     monkeypatch.setattr("rdzv.node.output.writer.STALL_S", 0.01)
     reader = PipeReader()
     writer = StreamWriter(reader.theirs, "host")
-    writer.put(b"x\n" * (1 << 20))
+    seen = []
+    writer.put(b"x\n" * (1 << 20), on_loss=seen.append)
 
     async def story() -> None:
         flushing = asyncio.ensure_future(writer.flush())
@@ -350,23 +350,6 @@ def test_on_a_terminal_a_prompt_is_shown_and_its_rest_has_a_prefix_after_other_l
     run(story)
     os.close(console)
     os.close(end)
-
-
-def test_a_closed_console_is_no_error() -> None:
-    async def story() -> None:
-        async with relaying() as (relay, _, _):
-            ours, theirs = os.pipe()
-            os.close(ours)
-            writer = StreamWriter(theirs, "host")
-            stream, fd = worker(relay, writer, 0)
-            write(fd, b"hello\n" * 1000)
-            os.close(fd)
-            await relay.finish([stream])
-            writer.close()
-            os.close(theirs)
-            assert not writer.loss
-
-    run(story)
 
 
 def test_a_non_blocking_descriptor_receives_everything() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv.node.ssh.variables import combine, for_other_user, missing, named_in, select, summary
+from rdzv.node.cli.variables import combine, for_other_user, missing, named_in, select, summary
 
 
 def test_all_travel_except_those_of_a_host_a_login_and_a_scheduler():

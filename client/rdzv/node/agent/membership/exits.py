@@ -51,6 +51,9 @@ def _give_up(node: Member, now: float) -> Exit:
     """Return the `Exit` of a node that has waited in vain for a daemon, or for its daemon to store a change."""
     if node.succeeded:
         return _end_without_daemon(node, now)
+    if _has_lost_host(node):
+        assert node.desired_state is not None
+        return Exit(code=RUN_AGAIN, text=messages.host_is_gone(node.desired_state.hosted_by), has_failed=True)
     if node.unstored is not None:
         return messages.nothing_stored(node.config.join_timeout_s, node.unstored.text, node.worker_group)
     assert node.away is not None
@@ -96,12 +99,24 @@ def gives_up_at(node: Member) -> float | None:
         return None
     since = max(trouble.since, node.idle_at)
     store_until = kept_store.waits_until(node) or 0.0
+    if _has_lost_host(node):
+        return max(trouble.since + node.lease_s, node.idle_at)
     if not node.succeeded:
         has_failed = node.worker_group is not None and bool(node.worker_group.failures)
         return max(since + node.config.join_timeout_s, store_until if has_failed else 0.0)
     if _knows_success(node) or node.config.exit_barrier_timeout_s is not None:
         return max(since + success_wait_s(node), signs.lingers_until(node) or 0.0, store_until)
     return max(since, node.signs.at if node.away is not None else 0.0) + node.config.join_timeout_s
+
+
+def _has_lost_host(node: Member) -> bool:
+    """Return whether a job without fault tolerance is over, because this node's workers have ended without a success,
+    and the daemon has gone with another member."""
+    config, group, desired = node.config, node.worker_group, node.desired_state
+    if not config.ends_with_loss or config.daemon_moves or node.away is None or node.succeeded:
+        return False
+    is_hosted = desired is not None and desired.hosted_by not in ("", config.node_name)
+    return is_hosted and group is not None and bool(group.assignment.host_seat)
 
 
 def success_wait_s(node: Member) -> float:

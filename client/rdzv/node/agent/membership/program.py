@@ -12,7 +12,9 @@ from rendezvousd.common.model import WorkerGroupPhase
 
 
 def read(node: M, fact: ScriptRead) -> M:
-    return node if node.program is None else replace(node, program=replace(node.program, content=fact.content))
+    if node.program is None:
+        return node
+    return replace(node, program=replace(node.program, content=fact.content, body=fact.body))
 
 
 def is_compared(node: Member) -> bool:

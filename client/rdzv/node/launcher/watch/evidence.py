@@ -202,6 +202,8 @@ def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tu
         is_idle = loop > 0 and "/multiprocessing/queues.py" in stack[loop - 1]
         if "_worker_loop" in text and (not is_idle or process_state(pid) == "T"):
             return pid, text, stack[: loop + 1]  # the outer frames are those of the worker at its fork
+        if "_fixup_main_from_" in text:  # a spawned one still runs the top of the script
+            return pid, text, stack
     return None
 
 

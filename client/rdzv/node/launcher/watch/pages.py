@@ -391,6 +391,10 @@ class Pages:
         """Note that this worker has ended. Its next call of should_stop() is not waited for."""
         self._ended.add(local_rank)
 
+    def has_returned(self) -> bool:
+        """Return whether the script of any worker has returned. Its process may need seconds to exit."""
+        return any(page.words[Word.RETURNED_AT] and page.has_finished for page in self._pages)
+
     def stopped(self, local_rank: int) -> bool:
         """Return whether should_stop() has returned True in this worker."""
         return local_rank < len(self._pages) and self._pages[local_rank].words[Word.STOPPED] != 0

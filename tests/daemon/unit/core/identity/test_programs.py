@@ -199,3 +199,42 @@ def test_a_round_has_a_link_only_if_all_of_its_several_members_take_part():
     b.work = None
     sim.report(b)
     assert link(sim.job) == b""
+
+
+def test_one_script_may_have_two_first_lines():
+    sim = JobSim("2")
+    join(sim, "a", "with one path", body="same")
+    join(sim, "b", "with another", body="same")
+    assert sim.roster() == ["a", "b"]
+
+
+def replace_b(sim, **command):
+    (late,) = sim.start("c", command=Command(script="train.py", arguments="late", **command), exclusive=False)
+    late.work = Work(program=Program(name="train.py", content="v1"))
+    sim.report(late)
+    return late.uid in sim.job.nodes
+
+
+def test_same_arguments_a_refusal_names_the_argument_and_a_time_of_start_is_none():
+    sim = JobSim("2")
+    for node in join(sim, "ab"):
+        node.command = replace(node.command, words=": --lr:1 --lr:2", timeless="same")
+    settle(sim)
+    assert not replace_b(sim, words=": --lr:1 --lr:3", timeless="other")
+    assert sim.job.diagnosis.alerts[-1].text.endswith("other arguments than a, b; argument 2 differs first (--lr)")
+    assert replace_b(sim, timeless="same")
+
+
+@pytest.mark.parametrize(
+    ("variables", "named"),
+    [(". LR=1 SHARD=3 ", ""), (". LR=5 SHARD=3 ", "LR"), (". SHARD=3 ", "LR"), (". LR=1 NEW=1 ", "NEW"), ("", "")],
+)
+def test_a_replacement_with_another_value_of_a_shared_variable_raises_an_alert(variables, named):
+    sim = JobSim("2")
+    join(sim, "a", variables=". LR=1 SHARD=1 ")
+    (b,) = join(sim, "b", variables=". LR=1 SHARD=2 ")
+    sim.kill(b)
+    join(sim, "c", variables=variables)
+    assert sim.roster() == ["a", "c"]
+    wanted = [f"node c has another value of {named} than the members of the last round"] if named else []
+    assert [alert.text for alert in sim.job.diagnosis.alerts] == wanted

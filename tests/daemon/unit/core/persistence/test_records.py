@@ -170,6 +170,7 @@ JOBS = every(
     identity=every(JobIdentity),
     scaling=st.builds(JobScaling, backoff=every(GrowthBackoff)),
     started_nodes=st.just(0),
+    expected_nodes=st.just(0),
     node_counts=st.just(()),
     retry_at=st.none(),
     ending=st.none() | every(Ending, cause=st.none() | CAUSES),
