@@ -81,6 +81,7 @@ proto:  ## generate the code of the messages in proto/
 docs: $(VENV)/.installed  ## write the reference pages and the transcripts again, from the programs
 	$(BIN)/python -m tests.project.docs.reference
 	$(BIN)/python -m tests.daemon.transcripts
+	$(BIN)/python -m tests.node.differential.intended
 
 site: $(VENV)/.installed  ## build the manual as a site, in build/site; a broken link fails the build
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --builder=html --conf-dir=docs/site . build/site
