@@ -32,7 +32,7 @@ class Watcher(WorkerWatcher):
 class Saves(saves.Saves):
     """No simulated worker writes a checkpoint, so none gets a pipe for its news."""
 
-    def begin_round(self, *, is_guarded: bool) -> None:
+    def begin_round(self) -> None:
         pass
 
 

@@ -324,6 +324,7 @@ def patches() -> list[tuple[Any, str, Any]]:
         (parts, "StoreServer", SimStoreServer),
         (worker_ends, "StoreServer", SimStoreServer),
         (launcher, "StoreServer", SimStoreServer),
+        (parts, "safe_imports", lambda _: parts.SafeImports.ALL),
         (parts, "FreePorts", SimFreePorts),
         (service_watch, "ShellCommand", SimReadyCommand),
         (parts, "remove_stale", lambda _=None: 0),

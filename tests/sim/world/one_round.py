@@ -174,5 +174,6 @@ def patches() -> list[tuple[Any, str, Any]]:
         (survey, "Responder", SimResponder),
         (survey, "check", _check),
         (link, "ask", _ask),
-        (script_watch, "script_digest", lambda _: "one"),
+        (script_watch, "script_digests", lambda _: ("one", "one")),
+        (script_watch, "_settings", lambda *_: ". "),
     ]

@@ -33,6 +33,7 @@ class Supervisor:
     def __init__(self, node: NodeMachine, on_fact: Callable[[process_facts.ProcessFact], None]) -> None:
         self._node, self.on_fact = node, on_fact
         self.helper = False
+        self.background = ()
         self._withdrawn = False
         self._closed = False
         self._hurried = asyncio.Event()
@@ -165,7 +166,7 @@ class Supervisor:
     async def stop_helper(self, name: str) -> None:
         self.helper = False
 
-    async def close(self) -> None:
+    async def close(self, **_: bool) -> None:
         self._closed = True
         if not self._node.world.over:
             self._node.end_workers(self._node.living())
@@ -204,10 +205,10 @@ class SimStdio:
     def last_bytes(self, local_rank: int, **_: bool) -> bytes:
         return SECONDARY if any(it.hint and it.local_rank == local_rank for it in self._node.workers) else b""
 
-    async def finish(self, keep: frozenset[int] = frozenset()) -> dict[int, Any]:
+    async def finish(self, keep: frozenset[int] = frozenset(), **_: bool) -> dict[int, Any]:
         return {}
 
-    async def close(self) -> None:
+    async def close(self, **_: bool) -> None:
         pass
 
 

@@ -137,3 +137,10 @@ def test_a_node_without_a_daemon_gets_each_cure() -> None:
     assert all(it in hint for it in ("--secure", "--local-addr", "--host-daemon=always"))
     assert "`rendezvousd --secure`" in hint.splitlines()[1]
     fits(f"  {hint}")
+
+
+@pytest.mark.parametrize(("limit", "is_named"), [("24", True), ("4096", False), ("max", False)])
+def test_a_low_limit_on_threads_is_named(tmp_path, limit, is_named) -> None:
+    files = {"proc/self/cgroup": "0::/\n", "sys/fs/cgroup/pids.max": limit, "sys/fs/cgroup/pids.current": "2"}
+    lines = confines.warnings(2, root_with(tmp_path, files))
+    assert any(f"pids.max is {limit}" in line for line in lines) == is_named
