@@ -6,18 +6,22 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from rdzv.compat import frames
 
+_POOLS = "concurrent.futures.thread"
 _stamps: WeakKeyDictionary[object, Any] = WeakKeyDictionary()  # by thread or future
 
 
 @functools.cache
 def follow(stamp: Callable[[], object]) -> None:
     """Call `stamp` at each later hand-over. The work itself runs as before, with no further frame."""
+    try:
+        from concurrent.futures import ThreadPoolExecutor
+    except RuntimeError:  # the main thread has ended, and another one trains
+        return
     stock_start = threading.Thread.start
     stock_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
@@ -41,7 +45,7 @@ def of_this_work() -> tuple[object, Any]:
     """Return the future or the thread that the caller runs in, and its stamp or None."""
     work: object = threading.current_thread()
     for frame in frames.stack():
-        if frames.function_of(frame) == "run" and frames.module_of(frame) == ThreadPoolExecutor.__module__:
+        if frames.function_of(frame) == "run" and frames.module_of(frame) == _POOLS:
             work = getattr(frames.copy_of_locals(frame).get("self"), "future", work)
     with contextlib.suppress(TypeError):
         return work, _stamps.get(work)

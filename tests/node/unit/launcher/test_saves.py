@@ -10,6 +10,7 @@ import io
 import itertools
 import os
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -304,3 +305,10 @@ def test_the_words_to_resume_are_no_part_of_the_command():
 def test_options_that_cannot_resume_are_refused(words):
     with pytest.raises(UsageError, match=r"--resume-args|--checkpoint-dir"):
         parse([*words, "-m", "train"], {})
+
+
+def test_a_script_may_save_and_make_its_optimizer_after_its_main_thread_has_ended():
+    late = "from rdzv.api.checkpoints import observer; observer.follow_training()"
+    script = f"import atexit, threading; atexit.register(exec, {late!r}, {{}})"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert not done.stderr
