@@ -18,13 +18,14 @@ MONITOR_S = 1800  # enough to write a rescue
 OURS = "rdzv"  # the description of a group that is not the script's, and keeps its timeout
 
 
-def _raised(timeout: timedelta) -> timedelta:
+def raised(timeout: timedelta) -> timedelta:
+    """Return the timeout, or that of the option if it is longer."""
     return max(timeout, timedelta(seconds=float(os.environ.get(VARIABLE, 0))))
 
 
 def default_timeout(stock: Callable[..., timedelta], *args: Any, **named: Any) -> timedelta:
     """Stand for the function that returns the default of a backend."""
-    return _raised(stock(*args, **named))
+    return raised(stock(*args, **named))
 
 
 def with_least_timeout(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
@@ -35,7 +36,7 @@ def with_least_timeout(stock: Callable[..., Any], *args: Any, **named: Any) -> A
     call = inspect.signature(stock).bind(*args, **named)
     given = call.arguments.get("kwargs", call.arguments)
     if isinstance(given.get("timeout"), timedelta) and given.get("group_desc") != OURS:
-        given["timeout"] = _raised(given["timeout"])
+        given["timeout"] = raised(given["timeout"])
         if (store := given.get("store")) is not None:
-            store.set_timeout(_raised(store.timeout))
+            store.set_timeout(raised(store.timeout))
     return stock(*call.args, **call.kwargs)

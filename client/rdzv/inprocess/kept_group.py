@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.compat import frames, torch_private
+from rdzv.compat import frames, group_timeouts, torch_private
 
 OPTION = "enable_reconfigure"  # of init_process_group
 _SYNCS = (
@@ -65,7 +65,7 @@ class KeptGroup:
         store.set(f"handle/{options['rank']}", torch_private.reconfigure_handle(group))
         handles = [it.decode() for it in store.multi_get([f"handle/{rank}" for rank in range(options["world_size"])])]
         uuid = int(store.compare_set("uuid", "", str(secrets.randbits(63))))
-        timeout = options.get("timeout") or dist.default_pg_timeout
+        timeout = group_timeouts.raised(options.get("timeout") or dist.default_pg_timeout)
         torch_private.reconfigure(group, uuid, handles, timeout)
         group.set_timeout(timeout)
         self.group = group  # not before: its handle has no uuid then, and can equal that of a new worker

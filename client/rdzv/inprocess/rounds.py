@@ -16,7 +16,7 @@ import rdzv.api.publishing as publishing
 import rdzv.api.reporting as reporting
 from rdzv.api.links import rounds_link
 from rdzv.api.links.link import is_secondary
-from rdzv.compat import frames
+from rdzv.compat import frames, group_timeouts
 from rdzv.inprocess import before_loop
 from rdzv.inprocess.errors import RoundBroken
 
@@ -155,7 +155,8 @@ class Loop:
             group = self.need_groups().form_side(self.check) if dist.get_world_size() > 1 else None
         except ConnectionError as error:
             return str(error) or repr(error)
-        self.channel = Channel(group, self.check, max((timeout or dist.default_pg_timeout).total_seconds(), SILENT_S))
+        timeout = group_timeouts.raised(timeout or dist.default_pg_timeout)
+        self.channel = Channel(group, self.check, max(timeout.total_seconds(), SILENT_S))
         return self.channel
 
     def next_round(self) -> None:

@@ -54,6 +54,26 @@ def test_each_group_has_at_least_this_timeout_and_a_single_call_keeps_its_own(jo
     assert found == dict.fromkeys(("world", "default", "short", "mesh", "lowered"), 7200) | {"long": 86400}
 
 
+IN_PROCESS = """
+import ctypes, rdzv
+state = rdzv.State(step=0)
+for world in rdzv.rounds(state):
+    with world.process_group("gloo", timeout=SHORT):
+        while state.step < 2:
+            with world.step(state):
+                # It holds the GIL, so the rank sends nothing. A step always waits for 5 s.
+                ctypes.PyDLL(None).sleep(7 if state.step and dist.get_rank() == 0 else 0)
+        assert timeout_of(dist.group.WORLD) == 7200
+"""
+
+
+@pytest.mark.slow
+def test_a_step_of_a_worker_that_outlives_rounds_waits_this_long_too(jobs):
+    (script := jobs.directory / "train.py").write_text(BEGINNING + IN_PROCESS)
+    node = start(jobs, "--nproc-per-node=2", "--recovery=inprocess", "--collective-timeout=7200", str(script))
+    assert node.ends() == 0
+
+
 FRAMEWORKS = {
     "transformers": """
 from transformers import TrainingArguments
