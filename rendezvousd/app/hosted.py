@@ -12,7 +12,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams
 
-LOOK_S = 0.05
+FIRST_LOOK_S, LOOK_S = 0.002, 0.05  # the stream of a launcher that is alone ends at once
 
 
 async def starts(fd: int) -> bool:
@@ -32,7 +32,7 @@ async def no_longer_needed(fd: int, leader_gate: LeaderGate, streams: Rendezvous
     while await _read(fd):
         pass
     loop = asyncio.get_running_loop()
-    until = None
+    until, look_s = None, FIRST_LOOK_S
     while len(streams) > 0:
         try:
             engine = leader_gate.engine
@@ -42,7 +42,14 @@ async def no_longer_needed(fd: int, leader_gate: LeaderGate, streams: Rendezvous
         until = loop.time() + lease_s if until is None else until
         if _all_train(engine) or loop.time() >= until:
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(look_s)
+        look_s = min(2 * look_s, LOOK_S)
+
+
+def end_log() -> None:
+    """End the log, by which the launcher knows that its daemon has finished. It need not wait for Python's exit."""
+    with open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), 2)
 
 
 def bootstrap_store(leader_gate: LeaderGate, run_id: str) -> tuple[str, int] | None:

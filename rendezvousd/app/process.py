@@ -23,7 +23,7 @@ from rendezvousd.app.ended_jobs import EndedJobs
 from rendezvousd.app.event_command import sending_events
 from rendezvousd.app.event_log import logging_events
 from rendezvousd.app.garbage import keep_collector_away
-from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
+from rendezvousd.app.hosted import bootstrap_store, end_log, no_longer_needed, starts
 from rendezvousd.app.recording import recording
 from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
@@ -94,6 +94,8 @@ async def serve(config: Config) -> None:
         log.info("stopping")
         if config.control_fd is None:
             notify(STOPPING)
+    if config.control_fd is not None:
+        end_log()
 
 
 def _hang_up(tokens: Tokens | None) -> None:
