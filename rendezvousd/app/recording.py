@@ -13,6 +13,7 @@ from rendezvousd.backends.folder_files import Lane
 from rendezvousd.common import aio
 from rendezvousd.common.accounts import Account
 from rendezvousd.common.job_records import CLOSE_S, RENEW_S, JobRecords
+from rendezvousd.common.redaction import secret_values
 from rendezvousd.common.threads import in_thread
 from rendezvousd.config.load import Config
 from rendezvousd.core.job import Job
@@ -20,12 +21,13 @@ from rendezvousd.core.status.history import JobEventKind
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.leader.make_account import account_of
+from rendezvousd.leader.make_account import account_of, cleaned
 
 log = logging.getLogger("rendezvousd.recording")
 
 CALM_S = 2.0  # from an event to its write: the restart is over, and the lines of failed workers have arrived
-NO_RESULT = "it has ended without a result, because its launcher was stopped or killed"
+NO_RESULT = "it has ended without a result"
+NOT_LEFT = f"{NO_RESULT}, because its launcher was stopped or killed"
 NO_RESULT_HERE = "it has ended on this host without a result; other nodes may have gone on"
 
 
@@ -74,12 +76,16 @@ class _Recorder:
         for job_uid, due in list(self._due.items()):
             account, is_final = due
             try:
-                await self._lane.run(partial(self._records.write, account, is_final=is_final))
+                await self._lane.run(partial(self._store, account, is_final=is_final))
             except OSError as error:
                 log.info("the job's record cannot be written in %s: %s", self._records.folder, error)
             else:
                 if self._due.get(job_uid) is due:
                     del self._due[job_uid]
+
+    def _store(self, account: Account, *, is_final: bool) -> None:
+        """Write an account without secrets, because an error may repeat the script's arguments. It blocks."""
+        self._records.write(cleaned(account, secret_values(os.environ)), is_final=is_final)
 
     def _open(self, engine: Engine) -> None:
         engine.history.on_event.append(self._plan)
@@ -98,7 +104,9 @@ class _Recorder:
             self._note(engine, entry.job, is_last=is_last)
 
     def _note(self, engine: Engine, job: Job, *, is_last: bool) -> None:
-        why = NO_RESULT if job.spec.max_nodes == 1 and not job.parts else NO_RESULT_HERE
+        why = NO_RESULT_HERE
+        if job.spec.max_nodes == 1 and not job.parts:
+            why = NOT_LEFT if job.nodes or job.round is None else NO_RESULT  # the last round's cause says why it left
         try:
             account = account_of(engine, job, why, engine.history.unix(), script=self._script)
         except Exception:  # the job must not suffer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import string
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 HIDDEN = "[removed]"
@@ -143,11 +143,25 @@ def without_divided_secret(text: str, secrets: Sequence[str]) -> str:
 def command_text(words: Sequence[str], secrets: Sequence[str]) -> str:
     """Return a command line for people. A word ends where a secret begins, because a secret may have blanks."""
     shown = []
+    for word, (head, *others) in _around_secrets(words, secrets):
+        shown.append(head + HIDDEN if others else shlex.quote(word))
+    return " ".join(shown)
+
+
+def command_secrets(words: Sequence[str]) -> list[str]:
+    """Return the secrets in a command line that are long enough to be searched for in other text."""
+    found: list[str] = []
+    for word, parts in _around_secrets(words, ()):
+        if len(parts) > 1 and (match := re.fullmatch("(.+?)".join(map(re.escape, parts)), word, re.DOTALL)):
+            found += [*match.groups(), word[len(parts[0]) :]]
+    return [secret for secret in dict.fromkeys(found) if len(secret) >= SECRET_MIN]
+
+
+def _around_secrets(words: Sequence[str], secrets: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each word of a command line with its parts before, between and after its secrets."""
     for before, word in zip(("", *words), words, strict=False):
         option = f" {before} " if re.fullmatch(r"-[\w.-]+", before) else ""
-        head, hidden, _ = without_secrets(option + word, secrets).removeprefix(option).partition(HIDDEN)
-        shown.append(head + hidden if hidden else shlex.quote(word))
-    return " ".join(shown)
+        yield word, without_secrets(option + word, secrets).removeprefix(option).split(HIDDEN)
 
 
 def without_secrets(value: Any, secrets: Sequence[str] = (), keep: Sequence[str] = ()) -> Any:

@@ -34,6 +34,7 @@ from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.hosting import HostPlan
 from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import END_S, DaemonCommand, NotServing, Warnings
+from rdzv.node.hosting.record import daemon_environ
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
@@ -260,7 +261,8 @@ async def _serve_parent(sock: socket.socket) -> None:
         watch=watch,
     )
     running = [asyncio.create_task(session.run())]
-    host = make_host(member.host, member.meeting, watch, _start_daemon, log=log, news=news, serves=session.retry)
+    start = partial(_start_daemon, member.options)
+    host = make_host(member.host, member.meeting, watch, start, log=log, news=news, serves=session.retry)
     if host is not None:
         running.append(asyncio.create_task(_host(host, post)))
     await _execute(reader, session, running, post)
@@ -305,12 +307,12 @@ async def _host(host: HostingPolicy, post: Callable[..., None]) -> None:
         post("cannot_host", str(error))
 
 
-async def _start_daemon(command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
+async def _start_daemon(options: NodeOptions, command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
     """Start a daemon. It ignores the signals that this process ignores."""
     try:
         null = subprocess.DEVNULL
         await asyncio.create_subprocess_exec(
-            *command(*pass_fds), stdin=null, stdout=null, stderr=stderr, pass_fds=pass_fds
+            *command(*pass_fds), stdin=null, stdout=null, stderr=stderr, pass_fds=pass_fds, env=daemon_environ(options)
         )
     except OSError as error:
         raise NotServing(f"cannot start a daemon: {error}") from error

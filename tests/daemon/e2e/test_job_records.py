@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import zlib
 from pathlib import Path
 
 import pytest
@@ -72,6 +73,25 @@ def test_a_live_job_is_listed_beside_the_records_and_a_killed_one_has_no_result(
     node.process.kill()
     until(lambda: listed() == [(name, "closed", "sleep 600"), first], "the job has ended")
     assert "ended without a result" in rdzvctl("why")
+
+
+def test_no_secret_of_the_arguments_is_in_the_record_of_an_error_that_repeats_them(jobs, rdzvctl):
+    fails = "--no-python", "sh", "-c", 'echo "Error: $2 is refused: $*" >&2; exit 3', "sh"
+    secrets = "--hub_token", "made-up-1", "--password=made-up", "--db=postgres://me:made-up-2@db/runs"
+    assert jobs.run("a", "--standalone", *fails, *secrets, "--lr=3").ends() == 3
+    for command in ("why", "logs"):
+        assert re.search(r"Error: \[removed\] is refused: --hub_token .* --lr=3", rdzvctl(command))
+    (account,) = JobRecords(os.environ).read("", [])
+    parts = account.summary, account.lines, *map(zlib.decompress, (account.message, account.page, account.causes))
+    assert [part for part in parts if b"made-up" in part] == []
+
+
+def test_a_launcher_that_has_left_is_explained_by_its_own_reason(jobs, rdzvctl):
+    node = jobs.run("a", "--standalone", "--no-python", "sh", "-c", "echo began >&2; exec sleep 600")
+    until(lambda: "began" in node.text(), "the job runs")
+    node.process.terminate()
+    node.ends()
+    assert re.search("ended without a result; the last round broke because .*SIGTERM", rdzvctl("why"))
 
 
 def test_a_folder_that_cannot_be_written_changes_only_the_last_line(jobs):

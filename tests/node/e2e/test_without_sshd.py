@@ -5,6 +5,8 @@ import signal
 
 import pytest
 
+from rendezvousd.common.job_records import JobRecords
+from rendezvousd.v1.accounts import whole_pb
 from tests.support.e2e.harness import RDZVRUN, STAND_IN, until
 from tests.support.e2e.speaking import SPEAKER, read_all, start
 
@@ -31,6 +33,7 @@ def env(jobs):
 def test_one_command_starts_restarts_and_ends_the_job_of_two_hosts(jobs, env):
     command = jobs.start("head", str(RDZVRUN), *HOSTS, "--max-restarts=1", *STAND_IN, env=env)
     first = jobs.world(2)
+    assert not jobs.alive(what="--host-script")  # all users can read a command line
     jobs.order("rank-1", "exit 3")
     assert jobs.world(2, after=first).restart == 1
     command.prints("round 1 is over: rank 1 on n2 exited with code 3")
@@ -40,6 +43,14 @@ def test_one_command_starts_restarts_and_ends_the_job_of_two_hosts(jobs, env):
     command.send(signal.SIGINT)
     assert command.ends() == 130
     until(lambda: not jobs.alive(), "no process is left", detail=lambda: str(jobs.alive()))
+
+
+def test_a_failed_job_leaves_its_record_and_the_command_that_reads_it(jobs, env):
+    fails = "--no-python", "sh", "-c", "exit 3", "--hub_token=made-up"
+    command = jobs.start("head", str(RDZVRUN), *HOSTS, "--rdzv-id=night", *fails, env=env)
+    assert (command.ends(), command.lines()[-1]) == (3, "to see this again: rdzvctl why night")
+    (account,) = JobRecords(env).read("night", [])
+    assert whole_pb(account).job.script == "sh -c 'exit 3' --hub_token=[removed]"
 
 
 def test_a_burst_arrives_whole_through_a_slow_reader_and_a_lost_connection(jobs, env):

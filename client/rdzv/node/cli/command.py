@@ -38,6 +38,11 @@ class EntryPoint:
             digest.update(b"%d:" % len(data) + data)  # lengths, so that no two lists have the same bytes
         return digest.digest()
 
+    @property
+    def words(self) -> tuple[str, ...]:
+        """Return the part of the command line that names it."""
+        return (*["-m"] * (self.kind == "module"), self.name, *self.args) if self.name else ()
+
     def lineage(self, job: str, directory: str) -> str:
         """Return a name for this command in all attempts of a scheduler's job. `directory`: the working directory."""
         return digest_of(job, self.kind, os.path.normpath(os.path.join(directory, self.name)), *_common(self.args))

@@ -86,6 +86,7 @@ class NodeOptions:
     topology: str = ""  # the user's label, or the scheduler's
     command: Command | None = None  # None: unknown, because the workers run a function
     entry_digest: bytes = b""
+    entry_words: tuple[str, ...] = ()  # the script with its arguments, which may have secrets
 
     # rdzvrun sets these when it knows its place; see Spec in rendezvous.proto.
     ends_with_loss: bool = False
@@ -156,6 +157,7 @@ def complete(given: Described, entry: EntryPoint | None, environ: Mapping[str, s
         machine=scheduler_host(environ),
         command=None if entry is None else _command(given, entry, environ),
         entry_digest=b"" if entry is None else entry.digest(),
+        entry_words=() if entry is None else entry.words,
         warnings=tuple(warnings),
     )
 

@@ -15,7 +15,7 @@ from rdzv.node.hosting.host_plan import host_plan
 from rdzv.node.hosting.host_rule import HostingError
 from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import DaemonCommand, NotServing, OwnDaemon, alone
-from rdzv.node.hosting.record import SCRIPT_VARIABLE, script_text, why_command
+from rdzv.node.hosting.record import daemon_environ, script_text, why_line
 from rdzv.node.launcher.context import NodeContext
 from rdzv.node.processes import supervisor as processes
 from rdzv.node.processes.spawner_process import SpawnError
@@ -100,12 +100,12 @@ class HostedDaemon:
             self._keeping.cancel()
             await self._standalone[0].end(asyncio.Event(), ALONE_END_S)
 
-    async def why_command(self) -> str:
-        """After `end`, return the command that explains the job from its record. Empty: there is none here."""
+    async def why_line(self) -> str:
+        """After `end`, return the line that names the command for the job's record. Empty: there is none here."""
         state = self._node.agent().desired_state
         if not self._has_hosted or state is None:
             return ""
-        return await why_command(state.run_id or self._node.options.run_id, state.job_uid, os.environ)
+        return await why_line(state.run_id or self._node.options.run_id, state.job_uid, os.environ)
 
     def close(self) -> None:
         self._log.close()
@@ -117,7 +117,7 @@ class HostedDaemon:
     async def _start_process(self, command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]) -> None:
         await self._supervisor.stop_helper(OWN_DAEMON)  # its end may not be known yet
         self._has_hosted = True
-        environ = {**os.environ, SCRIPT_VARIABLE: self.script}
+        environ = daemon_environ(self._node.options)
         try:
             await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), environ, pass_fds, stderr=stderr)
         except SpawnError as error:

@@ -65,7 +65,7 @@ class Launcher(NodeDriver):
 
     _session: Session
     _claiming: asyncio.Task[None] | None = None
-    _why_command = ""  # that explains the failed job again
+    _why_line = ""  # with the command that explains the failed job again
     next_options: Options | None = None  # after `run`: its place belongs to another job, so it runs again with these
     _never_replaced = False  # see the agent's Config
 
@@ -183,7 +183,7 @@ class Launcher(NodeDriver):
         await self._parts.hosted.end()
         has_failed = self._exit.result().is_outcome and self._exit.result().code
         if has_failed and not (self._options.rehearse or self._options.self_test):
-            self._why_command = await self._parts.hosted.why_command()
+            self._why_line = await self._parts.hosted.why_line()
         return notes
 
     def _end_session(self) -> None:
@@ -210,8 +210,8 @@ class Launcher(NodeDriver):
 
     def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
         self._console.finish(end, notes)
-        if self._why_command:
-            self._inform(f"to see this again: {self._why_command}")
+        if self._why_line:
+            self._inform(self._why_line)
 
     # -------------------------------------------------------------------------------------------- facts
 

@@ -22,6 +22,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S
 from rdzv.node.cli.script_source import script_digest
+from rdzv.node.hosting.record import script_text, why_line
 from rdzv.node.output.marks import Marked
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.ssh import course, opening, own_machine
@@ -75,6 +76,7 @@ class SshJob:
         self._seated = asyncio.Event()  # the job has had a round
         self._begin = Begin.START
         self._sight = JobSighting()  # the newest one of this job
+        self._job_uid = ""  # once a daemon has shown the job
         self._earlier = ""  # the tag of a job with this run id that had ended before
         self._ended = ""  # the tag of this job, once it has ended
         self._outcome: int | None = None  # the exit code of the job
@@ -95,7 +97,10 @@ class SshJob:
             self._screen.warn(warning)
         if not self._plan.outlives_command:
             async with own_daemon(self._plan, self._screen, self._address) as self._port:
-                return await self._run_at((Endpoint(LOOPBACK, self._port),))
+                code = await self._run_at((Endpoint(LOOPBACK, self._port),))
+            if self._outcome and not (self._options.self_test or self._options.rehearse):
+                self._screen.last_line = await why_line(self._options.run_id, self._job_uid, os.environ)
+            return code
         credentials.use(self._options.rdzv_conf.credentials)
         return await self._run_at(self._options.arbiter or self._options.endpoints)
 
@@ -109,9 +114,8 @@ class SshJob:
         is_own = not self._plan.outlives_command
         hosts = tuple(node.name for node in self._plan.nodes[:HOSTS_MAX])
         token = credentials.own_token()
-        NoteFile().write(
-            Note(run_id=self._options.run_id, endpoint=self._place, is_own=is_own, token=token, hosts=hosts)
-        )
+        note = Note(run_id=self._options.run_id, endpoint=self._place, is_own=is_own, token=token, hosts=hosts)
+        NoteFile().write(replace(note, script=script_text(self._options)))
         await run_blocking(self._look_around, within_s=None)
         self._nodes = [_Node(plan, self._link(plan)) for plan in self._plan.nodes]
         try:
@@ -365,6 +369,7 @@ class SshJob:
         asked_at = self._loop.time()
         sight = await self._asker.look()
         self._sight = sight = JobSighting() if sight.tag == self._earlier else sight
+        self._job_uid = sight.uid or self._job_uid
         if sight.has_begun:
             self._seated.set()
         if sight.has_ended and not self._ended:

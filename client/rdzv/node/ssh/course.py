@@ -104,6 +104,7 @@ def how_to_close(job: CommandJob) -> str:
 class JobSighting:
     """What the daemon or the arbiter has of the job with this run id. Without a `tag`, it has none or did not reply."""
 
+    uid: str = ""  # empty: no daemon has shown the job
     tag: str = ""  # differs between the jobs with one run id
     has_ended: bool = False
     has_succeeded: bool = False

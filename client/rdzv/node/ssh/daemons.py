@@ -27,7 +27,7 @@ from rdzv.node.cli.command import describe
 from rdzv.node.hosting.daemon_log import DaemonLog
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES
 from rdzv.node.hosting.own_daemon import CLOSED, DaemonCommand, NotServing, OwnDaemon
-from rdzv.node.hosting.record import script_text
+from rdzv.node.hosting.record import daemon_environ
 from rdzv.node.ssh.course import JobSighting
 from rdzv.node.ssh.plan import SshPlan
 from rdzv.node.ssh.protocol import SILENT_S
@@ -52,7 +52,6 @@ async def own_daemon(plan: SshPlan, screen: Screen, address: str) -> AsyncIterat
     pem = await run_blocking(certificates.make_certificate, within_s=None)
     key = _in_memory("rdzvrun-key", pem)
     options = [*CLOSED, f"--tls-cert={key}", f"--tls-key={key}", f"--only-job={plan.job.run_id}"]
-    options.append(f"--host-script={script_text(plan.options)}")
     reader = secrets.token_hex(16)
     if page := os.environ.get(PAGE):
         options.append(f"--token-file={_page_tokens(reader, screen.warn)}")
@@ -61,7 +60,8 @@ async def own_daemon(plan: SshPlan, screen: Screen, address: str) -> AsyncIterat
     processes: list[subprocess.Popen[bytes]] = []
     log = DaemonLog(plan.options.log_dir, screen.warn)
     log.open()
-    daemon = OwnDaemon(partial(_start, processes), [Endpoint(ALL_ADDRESSES, plan.port)], options, log.put)
+    start = partial(_start, processes, plan)
+    daemon = OwnDaemon(start, [Endpoint(ALL_ADDRESSES, plan.port)], options, log.put)
     port = (await daemon.start()).port
     if page:  # a file may have readers who must not see the job
         screen.inform(f"dashboard: {page_url(page, address, reader if screen.is_terminal else '')}")
@@ -104,7 +104,11 @@ def _in_memory(name: str, text: str) -> str:
 
 
 async def _start(
-    processes: list[subprocess.Popen[bytes]], command: DaemonCommand, stderr: int, pass_fds: tuple[int, int]
+    processes: list[subprocess.Popen[bytes]],
+    plan: SshPlan,
+    command: DaemonCommand,
+    stderr: int,
+    pass_fds: tuple[int, int],
 ) -> None:
     try:
         process = subprocess.Popen(  # noqa: ASYNC220  it returns after the exec
@@ -113,6 +117,7 @@ async def _start(
             stdout=subprocess.DEVNULL,
             stderr=stderr,
             pass_fds=pass_fds,
+            env=daemon_environ(plan.options),
             preexec_fn=partial(prctl, SET_PDEATHSIG, signal.SIGKILL),  # the launchers leave when its port refuses
             start_new_session=True,
         )
@@ -163,6 +168,7 @@ class Asker:
         is_same = any(it.script == ours.script and it.arguments in ("", ours.arguments) for it in view.commands)
         alike = (node for node in view.nodes if node.service == options.service and options.role in ("", node.role))
         return JobSighting(
+            uid=view.job_uid,
             tag=job_tag(view.job_uid),
             has_ended=view.HasField("ended"),
             has_succeeded=view.ended.outcome == pb.OUTCOME_SUCCEEDED,

@@ -127,6 +127,7 @@ def _options(line: CommandLine, hosts: int, environ: Mapping[str, str]) -> Optio
         training_script_args=line.script_args,
         min_nodes=least,
         max_nodes=most,
+        entry_words=EntryPoint("module" if line.flag("module") else "script", line.script, line.script_args).words,
         run_id=line.take("rdzv_id", "", as_name) or f"ssh-{secrets.token_hex(3)}",
     )
     options = replace(

@@ -26,6 +26,7 @@ class Screen:
     """`close` must be called to write the last lines."""
 
     def __init__(self, plan: SshPlan, terminal: Callable[[], Terminal] | None) -> None:
+        self.last_line = ""  # follows the outcome
         self.is_merged = same_file(1, 2)
         may_drop = plan.outlives_command  # such a job must not wait for a command
         stderr = StreamWriter(2, JOB, may_drop=may_drop)
@@ -88,6 +89,8 @@ class Screen:
             code = DO_NOT_RUN_AGAIN
         else:
             self._write(self._merger.outcome())
+        if self.last_line:
+            self.inform(self.last_line)
         for writer in self._writers.values():
             await writer.flush()
             writer.close()
