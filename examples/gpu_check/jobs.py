@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "build" / "gpu-check"
 WORKERS = Path(__file__).resolve().with_name("workers")
 JOB_S = 240  # for two rounds, in each of which NCCL may need a minute to start
+CONNECT_S = 120
 STOP_S = 10
 
 
@@ -111,24 +112,45 @@ def run(
     return job
 
 
-def _nodes(layout: Layout) -> list[tuple[list[str], dict[str, str]]]:
-    """Return the options and the variables of each launcher.
+def can_share_card() -> bool:
+    """Return whether NCCL connects two ranks on one card. No launcher takes part, so this hides no fault of ours."""
+    world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(_free_port()), "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
+    with (FOLDER / "share-card.log").open("w") as console:
+        processes = [
+            subprocess.Popen(
+                [sys.executable, WORKERS / "connects.py"],
+                env={**os.environ, **world, **_as_own_host(rank), "RANK": str(rank)},
+                stdout=console,
+                stderr=console,
+            )
+            for rank in range(2)
+        ]
+    try:
+        return _wait(processes, CONNECT_S) == [0, 0]
+    finally:
+        _stop(processes)
 
-    NCCL refuses two ranks on one card, unless NCCL_HOSTID shows it separate hosts. They then talk through sockets.
-    """
+
+def _nodes(layout: Layout) -> list[tuple[list[str], dict[str, str]]]:
+    """Return the options and the variables of each launcher."""
     workers = f"--nproc-per-node={layout.workers}"
     if layout.launchers == 1:
         return [(["--standalone", workers], {})]
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    options = [workers, f"--nnodes={layout.launchers}", f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=check"]
+    options = [workers, f"--nnodes={layout.launchers}", f"--rdzv-endpoint=127.0.0.1:{_free_port()}", "--rdzv-id=check"]
     return [
-        (
-            [*options, f"--node-name=node-{number}", f"--node-rank={number}"],
-            {"NCCL_HOSTID": f"node-{number}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"},
-        )
+        ([*options, f"--node-name=node-{number}", f"--node-rank={number}"], _as_own_host(number))
         for number in range(layout.launchers)
     ]
+
+
+def _as_own_host(number: int) -> dict[str, str]:
+    """NCCL refuses two ranks on one card, unless NCCL_HOSTID shows it separate hosts. They then use sockets."""
+    return {"NCCL_HOSTID": f"node-{number}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return int(free.getsockname()[1])
 
 
 def _wait(processes: Sequence[subprocess.Popen[bytes]], within_s: float) -> list[int | None]:

@@ -8,6 +8,7 @@ import json
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -64,12 +65,17 @@ def install() -> None:
     _prepend("PATH", packages / "bin")
     listed = (ROOT / "pyproject.toml").read_text().partition("\ndependencies = [")[2].partition("\n]")[0]
     if missing := [it for it in re.findall(r'^ +"(.+?)",', listed, re.MULTILINE) if not _is_met(it)]:
-        has_pip = importlib.util.find_spec("pip") is not None
-        installer = (
-            [sys.executable, "-m", "pip", "install"] if has_pip else ["uv", "pip", "install", "-p", sys.executable]
-        )
-        if subprocess.call([*installer, "--quiet", "--upgrade", f"--target={packages}", *missing, "py-spy"]):
+        if subprocess.call([*_installer(), "--quiet", "--upgrade", f"--target={packages}", *missing, "py-spy"]):
             sys.exit(f"cannot install {', '.join(missing)} in {packages}")
+
+
+def _installer() -> list[str]:
+    """Exits if there is none."""
+    if importlib.util.find_spec("pip") is not None:
+        return [sys.executable, "-m", "pip", "install"]
+    if shutil.which("uv") is None:
+        sys.exit("the dependencies of rendezvousd are missing, and neither pip nor uv is there to install them")
+    return ["uv", "pip", "install", "-p", sys.executable]
 
 
 def _is_met(text: str) -> bool:

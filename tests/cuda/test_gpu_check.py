@@ -31,7 +31,7 @@ def test_no_dump_of_the_flight_recorder_breaks_a_capture(stand_ins):
 def test_a_card_that_takes_no_two_ranks_runs_what_one_can_show(stand_ins):
     (host := stand_ins(gpus=1)).set(ignores_hostid=True)
     table = check(host, "in-process", "crash")
-    assert "with one rank, because two have failed" in table["devices"][1]
+    assert "with one rank, because NCCL has connected no two" in table["devices"][1]
     assert (table["in-process"], table["crash"][0]) == (["skipped", "it needs two ranks"], "ok on a stand-in")
 
 

@@ -38,7 +38,7 @@ def backend_of(device: torch.device) -> str:
 def join(device: torch.device, timeout_s: float = 600) -> None:
     """Make the process group, and connect it. Each attempt has its own keys, because torchrun keeps the old ones."""
     store, rank, size = next(dist.rendezvous("env://"))
-    store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
+    store = dist.PrefixStore(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"), store)
     timeout = timedelta(seconds=timeout_s)
     dist.init_process_group(backend_of(device), store=store, rank=rank, world_size=size, timeout=timeout)
     ones = torch.ones(1, device=device)
