@@ -64,9 +64,9 @@ def install() -> None:
     _prepend("PYTHONPATH", ROOT, ROOT / "client", packages)
     _prepend("PATH", packages / "bin")
     listed = (ROOT / "pyproject.toml").read_text().partition("\ndependencies = [")[2].partition("\n]")[0]
-    if missing := [it for it in re.findall(r'^ +"(.+?)",', listed, re.MULTILINE) if not _is_met(it)]:
-        if subprocess.call([*_installer(), "--quiet", "--upgrade", f"--target={packages}", *missing, "py-spy"]):
-            sys.exit(f"cannot install {', '.join(missing)} in {packages}")
+    missing = [it for it in re.findall(r'^ +"(.+?)",', listed, re.MULTILINE) if not _is_met(it)]
+    if missing and subprocess.call([*_installer(), "--quiet", "--upgrade", f"--target={packages}", *missing, "py-spy"]):
+        sys.exit(f"cannot install {', '.join(missing)} in {packages}")
 
 
 def _installer() -> list[str]:
