@@ -99,6 +99,7 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
     check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
     check_number("spec.max_restarts", spec.max_restarts, COUNT_MAX)
     check_number("spec.rescue_wire", spec.rescue_wire, COUNT_MAX)
+    check_number("spec.expected_nodes", spec.expected_nodes, COUNT_MAX)
     if len(spec.entry_digest) > DIGEST_BYTES:
         raise BadRequest(f"spec.entry_digest has {len(spec.entry_digest)} bytes, more than {DIGEST_BYTES}")
     if not 1 <= spec.slots <= SLOTS_MAX:

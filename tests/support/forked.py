@@ -43,7 +43,8 @@ class Forked:
         self.pid = process.pid
 
     def poll(self):
-        return self._process.exitcode
+        with _one_at_a_time:  # a start polls all processes, and only one thread can read an exit code
+            return self._process.exitcode
 
     returncode = property(poll)
 

@@ -263,7 +263,9 @@ def as_stored(job: Job) -> Job:
         provisional_until_at=0.0,
         expects_until_at=0.0,
         notice="",
-        commands=tuple(replace(it, step="", own_run_id="") for it in job.commands),
+        commands=tuple(
+            Command(script=it.script, arguments=it.arguments, directory=it.directory) for it in job.commands
+        ),
         scaling=replace(
             job.scaling,
             backoff=replace(job.scaling.backoff, admitted_at=None if job.scaling.backoff.admitted_at is None else NOW),
