@@ -66,7 +66,13 @@ def restart(repeat: int) -> Case:
                 (out := scene.folder / "times.out").mkdir()
                 resumes = [f"--checkpoint-dir={out}", "--resume-args={}"] if side != "plain" else []
                 command = [command_path("rdzvrun"), "--standalone", "--nproc-per-node=2", f"--max-restarts={RESTARTS}"]
-                command += ["--no-progress-restarts=0", *resumes, str(script), str(scene.folder / "times")]
+                command += [
+                    "--no-progress-restarts=0",
+                    "--preload=torch._dynamo",
+                    *resumes,
+                    str(script),
+                    str(scene.folder / "times"),
+                ]
                 if scene.launch("rdzvrun", command).wait(BOUND_S):
                     raise BenchFailed(f"the job has failed\n{scene.log_tails()}")
                 times = [float(line.split()[1]) for line in (scene.folder / "times").read_text().splitlines()]
