@@ -31,3 +31,4 @@ class Decisions(Struct, frozen=True, kw_only=True):
     removals: tuple[Removal, ...] = ()
     closed: str = ""  # who has closed the job before this one and why, for people
     has_store: bool = False  # the job has written to its own store; see core.store.store_loss
+    ends_same_training: bool = False  # see core.scaling.same_training

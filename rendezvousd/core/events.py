@@ -87,6 +87,7 @@ class OptionsChanged(Struct, frozen=True, kw_only=True):
     max_restarts: int
     target_nodes: int = 0  # as in JobSpec
     scale_grace_s: float = 0.0  # as in JobSpec
+    same_training: bool | None = None  # None: it stays
 
 
 class StoreFilled(Struct, frozen=True):

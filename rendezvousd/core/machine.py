@@ -49,7 +49,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, Node, NodeReport
 from rendezvousd.core.membership.state import Ending
 from rendezvousd.core.rescue import partners, rescue, shards
-from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize
+from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize, same_training
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import notifier
 from rendezvousd.core.store import store_loss
@@ -195,7 +195,7 @@ def _seal(job: Job, now: float) -> Job:
     sealed = sealing.seal(job, members, serving, _notice(job, members, now), now)
     assert sealed.round is not None
     round_ = replace(
-        sealed.round,
+        same_training.decide(job, sealed.round, members),
         scripts=programs.scripts(members),
         alike_roles=programs.alike_roles(members),
         ring=ring_of([(node.uid, node.paths) for node in members]),

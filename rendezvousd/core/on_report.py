@@ -18,7 +18,7 @@ from rendezvousd.core.membership.counts import update_node
 from rendezvousd.core.membership.node import Departure, Node, NodeReport, WorkerGroupStatus
 from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.rescue import releases, rescued, shards, trainings
-from rendezvousd.core.scaling import decisions, drains, global_batch, resize, saves
+from rendezvousd.core.scaling import decisions, drains, global_batch, resize, same_training, saves
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import going_back, notifier
 from rendezvousd.core.work import Work
@@ -122,6 +122,6 @@ def _apply_work(job: Job, node: Node, before: Work | None, now: float) -> Job:
     job = trainings.note_rescue_from(job, work)
     if node.overdue and work.rescues:  # it is late, and may have the only copy of its step
         job = node_loss.wait_again(job, replace(node, overdue=False), now)
-    if work.for_scaling.world_sizes is not None:
+    if work.for_scaling.world_sizes is not None and not same_training.is_ended(job, round_):
         job = global_batch.note_world_sizes(job, round_, *work.for_scaling.world_sizes)
     return going_back.note(job, group.round, work)

@@ -60,6 +60,8 @@ class Round(Struct, frozen=True, kw_only=True):
     done: InRecord[int] = 0  # nodes that train, and have succeeded before it broke
     stop: InRecord[StopPlan | None] = None  # while its workers stop between two steps
     notice: InRecord[str] = ""  # warnings for the users of all nodes, one on each line
+    same_training: InRecord[bool] = False  # see scaling/same_training.py
+    elastic_nodes: InRecord[int] = 0  # with `same_training`: the greatest size of the job; 0: its size is fixed
     host_seat: OnNodes[int] = 0  # the group rank, plus 1, of the node that hosts this daemon; 0: none
     scripts: OnNodes[tuple[str, ...]] = ()  # digests of the members' scripts; nodes compare theirs
     alike_roles: OnNodes[tuple[str, ...]] = ()  # roles whose members all have the same arguments

@@ -46,6 +46,7 @@ class ScalingWork(Struct, frozen=True, kw_only=True):
     answers: bool = False  # `busy` and `saves` answer the daemon's question
     busy: str = ""  # why a worker cannot leave its round now, for people; empty: all can
     saves: bool = False  # all its workers ask should_stop() in a loop
+    follows_trainers: bool = False  # see scaling/same_training.py
     # Its workers need a multiple of the first that divides the second. The flag: they refuse their present size.
     world_sizes: tuple[int, int, bool] | None = None
     checkpoints: Checkpoints = NO_CHECKPOINTS  # unless this daemon has sent the same

@@ -199,10 +199,12 @@ def _assignment(assigned: pb.Assigned, limits: Limits) -> Assignment:
         master_port=assigned.master_port,
         master_offer_id=assigned.master_offer_id,
         host_seat=assigned.host_seat,
+        same_training=assigned.same_training,
+        elastic_nodes=assigned.elastic_nodes,
     )
     counts = found.first_rank | found.world_size | found.role_first_rank | found.role_world_size | found.host_seat
     is_usual = (
-        counts | found.restart_count | assigned.max_restarts | assigned.round <= COUNT_MAX
+        counts | found.elastic_nodes | found.restart_count | assigned.max_restarts | assigned.round <= COUNT_MAX
         and found.group_rank < found.group_size <= limits.nodes_per_job
         and found.slots <= SLOTS_MAX
         and found.master_port <= PORT_MAX
@@ -239,6 +241,7 @@ def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
         check_name("worker_group.assignment.services.service", each.service, limits.name_bytes)
         check_name("worker_group.assignment.services.hosts", max(each.hosts, key=len, default=""), ADDRESS_BYTES)
     check_number("worker_group.assignment.host_seat", assigned.host_seat, COUNT_MAX)
+    check_number("worker_group.assignment.elastic_nodes", assigned.elastic_nodes, COUNT_MAX)
 
 
 def _check_failure(failure: pb.Failure) -> None:

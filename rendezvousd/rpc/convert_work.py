@@ -65,6 +65,7 @@ def _common_work(it: pb.Work) -> Work:
             answers=it.answers,
             busy=cut(it.busy, BUSY_BYTES, one_line=True),
             saves=it.saves,
+            follows_trainers=it.follows_trainers,
             world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
             decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.for_scaling.decisions,
             checkpoints=read_checkpoints(it.checkpoints)

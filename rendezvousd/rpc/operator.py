@@ -124,6 +124,7 @@ class OperatorService:
                 max_restarts=request.max_restarts if request.HasField("max_restarts") else spec.max_restarts,
                 target_nodes=request.target_nodes if request.HasField("target_nodes") else spec.target_nodes,
                 scale_grace_s=_grace_s(request) if request.HasField("grace_ms") else spec.scale_grace_s,
+                same_training=request.same_training if request.HasField("same_training") else None,
             )
             least, most, limit = changed.min_nodes, changed.max_nodes, engine.limits.nodes_per_job
             if not 1 <= least <= most <= limit:
@@ -135,7 +136,7 @@ class OperatorService:
             check_shape(replace(spec, min_nodes=least, max_nodes=most, target_nodes=changed.target_nodes))
             await engine.apply(request.run_id, changed)
             is_kept = engine.shared is not None or decisions.are_kept(engine.job_entry(request.run_id).job)
-            return pb.SetOptionsReply(ends_with_daemon=not is_kept)
+            return pb.SetOptionsReply(ends_with_daemon=not is_kept, knows_same_training=True)
 
     async def cordon(self, request: pb.CordonRequest, context: Context) -> pb.CordonReply:
         async with refusals(context):

@@ -112,6 +112,8 @@ def _round_pb(round_: Round, max_restarts: int, generation: str) -> pb.Assigned:
         store_generation=generation,
         notice=round_.notice,
         host_seat=round_.host_seat,
+        same_training=round_.same_training,
+        elastic_nodes=round_.elastic_nodes,
         scripts=round_.scripts,
         alike_roles=round_.alike_roles,
         services=[

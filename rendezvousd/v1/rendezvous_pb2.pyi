@@ -1211,6 +1211,7 @@ class Work(google.protobuf.message.Message):
     PROGRAM_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
     HAS_LINK_FIELD_NUMBER: builtins.int
+    FOLLOWS_TRAINERS_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -1249,6 +1250,8 @@ class Work(google.protobuf.message.Message):
     """in which a fork could not apply a setting of the script, so workers are no forks; 0: none"""
     has_link: builtins.bool
     """while no daemon answers, it asks `JobWork.link`, or answers there as the first node"""
+    follows_trainers: builtins.bool
+    """it can give its workers the hooks for unchanged trainers; see `Assigned.same_training`"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -1352,9 +1355,10 @@ class Work(google.protobuf.message.Message):
         program: global___Program | None = ...,
         late_round: builtins.int = ...,
         has_link: builtins.bool = ...,
+        follows_trainers: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "is_saving", b"is_saving", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "follows_trainers", b"follows_trainers", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "is_saving", b"is_saving", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -3376,12 +3380,15 @@ class Decisions(google.protobuf.message.Message):
     REMOVALS_FIELD_NUMBER: builtins.int
     CLOSED_FIELD_NUMBER: builtins.int
     HAS_STORE_FIELD_NUMBER: builtins.int
+    ENDS_SAME_TRAINING_FIELD_NUMBER: builtins.int
     number: builtins.int
     """it grows with each decision"""
     closed: builtins.str
     """who has closed the job before this one and why, for people"""
     has_store: builtins.bool
     """the job has written to its own store. A daemon that lacks these keys ends the job that opens it"""
+    ends_same_training: builtins.bool
+    """an operator has set same_training=0"""
     @property
     def steered(self) -> global___Steered: ...
     @property
@@ -3396,9 +3403,10 @@ class Decisions(google.protobuf.message.Message):
         removals: collections.abc.Iterable[global___Removal] | None = ...,
         closed: builtins.str = ...,
         has_store: builtins.bool = ...,
+        ends_same_training: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["steered", b"steered"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["closed", b"closed", "has_store", b"has_store", "number", b"number", "removals", b"removals", "steered", b"steered"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["closed", b"closed", "ends_same_training", b"ends_same_training", "has_store", b"has_store", "number", b"number", "removals", b"removals", "steered", b"steered"]) -> None: ...
 
 global___Decisions = Decisions
 
@@ -3712,6 +3720,8 @@ class Assigned(google.protobuf.message.Message):
     SERVICES_FIELD_NUMBER: builtins.int
     SCRIPTS_FIELD_NUMBER: builtins.int
     ALIKE_ROLES_FIELD_NUMBER: builtins.int
+    SAME_TRAINING_FIELD_NUMBER: builtins.int
+    ELASTIC_NODES_FIELD_NUMBER: builtins.int
     round: builtins.int
     round_uid: builtins.str
     group_rank: builtins.int
@@ -3748,6 +3758,10 @@ class Assigned(google.protobuf.message.Message):
     continue those of the nodes that train, and only identify it. Its `group_size` counts all members. A node need not
     return this field or the next one.
     """
+    same_training: builtins.bool
+    """all nodes that train have `Work.follows_trainers`, so each gives its workers those hooks"""
+    elastic_nodes: builtins.int
+    """With `same_training`, if the size of the job may change: its greatest number of nodes. 0: its size is fixed."""
     @property
     def services(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ServiceHosts]: ...
     @property
@@ -3784,8 +3798,10 @@ class Assigned(google.protobuf.message.Message):
         services: collections.abc.Iterable[global___ServiceHosts] | None = ...,
         scripts: collections.abc.Iterable[builtins.str] | None = ...,
         alike_roles: collections.abc.Iterable[builtins.str] | None = ...,
+        same_training: builtins.bool = ...,
+        elastic_nodes: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["alike_roles", b"alike_roles", "first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "scripts", b"scripts", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alike_roles", b"alike_roles", "elastic_nodes", b"elastic_nodes", "first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "same_training", b"same_training", "scripts", b"scripts", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
 
 global___Assigned = Assigned
 
@@ -4196,6 +4212,7 @@ class SetOptionsRequest(google.protobuf.message.Message):
     MAX_RESTARTS_FIELD_NUMBER: builtins.int
     TARGET_NODES_FIELD_NUMBER: builtins.int
     GRACE_MS_FIELD_NUMBER: builtins.int
+    SAME_TRAINING_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     reason: builtins.str
     min_nodes: builtins.int
@@ -4208,6 +4225,8 @@ class SetOptionsRequest(google.protobuf.message.Message):
     """
     grace_ms: builtins.int
     """As in RemoveNodeRequest, each time before the number of nodes changes."""
+    same_training: builtins.bool
+    """false: no later round has `Assigned.same_training`"""
     def __init__(
         self,
         *,
@@ -4218,9 +4237,10 @@ class SetOptionsRequest(google.protobuf.message.Message):
         max_restarts: builtins.int | None = ...,
         target_nodes: builtins.int | None = ...,
         grace_ms: builtins.int | None = ...,
+        same_training: builtins.bool | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_grace_ms", b"_grace_ms", "_max_nodes", b"_max_nodes", "_max_restarts", b"_max_restarts", "_min_nodes", b"_min_nodes", "_target_nodes", b"_target_nodes", "grace_ms", b"grace_ms", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "target_nodes", b"target_nodes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_grace_ms", b"_grace_ms", "_max_nodes", b"_max_nodes", "_max_restarts", b"_max_restarts", "_min_nodes", b"_min_nodes", "_target_nodes", b"_target_nodes", "grace_ms", b"grace_ms", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "reason", b"reason", "run_id", b"run_id", "target_nodes", b"target_nodes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_grace_ms", b"_grace_ms", "_max_nodes", b"_max_nodes", "_max_restarts", b"_max_restarts", "_min_nodes", b"_min_nodes", "_same_training", b"_same_training", "_target_nodes", b"_target_nodes", "grace_ms", b"grace_ms", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "same_training", b"same_training", "target_nodes", b"target_nodes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_grace_ms", b"_grace_ms", "_max_nodes", b"_max_nodes", "_max_restarts", b"_max_restarts", "_min_nodes", b"_min_nodes", "_same_training", b"_same_training", "_target_nodes", b"_target_nodes", "grace_ms", b"grace_ms", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "reason", b"reason", "run_id", b"run_id", "same_training", b"same_training", "target_nodes", b"target_nodes"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_grace_ms", b"_grace_ms"]) -> typing.Literal["grace_ms"] | None: ...
     @typing.overload
@@ -4229,6 +4249,8 @@ class SetOptionsRequest(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_max_restarts", b"_max_restarts"]) -> typing.Literal["max_restarts"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_min_nodes", b"_min_nodes"]) -> typing.Literal["min_nodes"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_same_training", b"_same_training"]) -> typing.Literal["same_training"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_target_nodes", b"_target_nodes"]) -> typing.Literal["target_nodes"] | None: ...
 
@@ -4239,14 +4261,18 @@ class SetOptionsReply(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ENDS_WITH_DAEMON_FIELD_NUMBER: builtins.int
+    KNOWS_SAME_TRAINING_FIELD_NUMBER: builtins.int
     ends_with_daemon: builtins.bool
     """neither a backend nor a node keeps the options for the next daemon"""
+    knows_same_training: builtins.bool
+    """an older daemon ignores that field of the request"""
     def __init__(
         self,
         *,
         ends_with_daemon: builtins.bool = ...,
+        knows_same_training: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ends_with_daemon", b"ends_with_daemon"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ends_with_daemon", b"ends_with_daemon", "knows_same_training", b"knows_same_training"]) -> None: ...
 
 global___SetOptionsReply = SetOptionsReply
 

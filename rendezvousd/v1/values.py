@@ -169,6 +169,7 @@ def read_decisions(message: pb.Decisions) -> Decisions:
         removals=tuple(Removal(node_name=bounded(gone.node_name), text=bounded(gone.text)) for gone in removals),
         closed=bounded(message.closed),
         has_store=message.has_store,
+        ends_same_training=message.ends_same_training,
     )
 
 

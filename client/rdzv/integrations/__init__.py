@@ -3,8 +3,10 @@
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
 
-In both, batch.py keeps the global batch, and private.py lists the names of the framework that we replace or read.
+In both, batch.py keeps the global batch, default.py has the parts for a trainer without the callback, and private.py
+lists the names of the framework that we replace or read.
 
+hooks.py          follows unchanged trainers
 private_names.py  checks such names, and replaces only those that are listed
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size

@@ -247,8 +247,8 @@ def _add_changes(add: _Add) -> None:
     scale.add_argument("nodes", metavar="N|MIN:MAX", nargs="?", type=_nodes, help=text)
     text = "number of nodes within --nnodes; the job grows when all of them are there, with one restart of its workers"
     scale.add_argument("--target", metavar="N", type=_target, help=text)
-    text = "worker failures that the job survives, with those already used"
-    option.add_argument("setting", metavar="max_restarts=N", type=_max_restarts, help=text)
+    text = "max_restarts=N: worker failures that the job survives, with those used; same_training=0: as in --rdzv-conf"
+    option.add_argument("setting", metavar="NAME=VALUE", type=_setting, help=text)
     cordon = add("cordon", "steer.cordon", "refuse new launchers on a host, or list such hosts", formats=())
     cordon.add_argument("host", metavar="HOST", nargs="?", help="host name, as in the output of hostname")
     cordon.add_argument("--reason", metavar="TEXT", default="", help="shown to the launchers")
@@ -281,11 +281,11 @@ def _target(text: str) -> int:
     raise argparse.ArgumentTypeError(f"'{text}': expected a number of nodes, at least 1")
 
 
-def _max_restarts(text: str) -> int:
+def _setting(text: str) -> tuple[str, int]:
     name, _, number = text.partition("=")
-    if name == "max_restarts" and number.isdecimal():
-        return int(number)
-    raise argparse.ArgumentTypeError(f"'{text}': expected max_restarts=N")
+    if (name == "max_restarts" and number.isdecimal()) or (name == "same_training" and number in ("0", "1")):
+        return name, int(number)
+    raise argparse.ArgumentTypeError(f"'{text}': expected max_restarts=N, same_training=0 or same_training=1")
 
 
 def _rank(text: str) -> int:

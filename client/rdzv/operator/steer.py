@@ -88,11 +88,25 @@ def scale(client: Client, options: Namespace, printer: Printer) -> None:
 
 
 def set_option(client: Client, options: Namespace, printer: Printer) -> None:
-    job, count = get_job(client, options.job), options.setting
+    job, (name, count) = get_job(client, options.job), options.setting
+    if name == "same_training":
+        _set_same_training(client, job, options, printer, is_on=bool(count))
+        return
     confirm(options, f"let {job.id} survive {count} worker failures in all")
     request = pb.SetOptionsRequest(run_id=job.id, reason=_reason(options), max_restarts=count)
     reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} survives {count} worker failures in all from now on.")
+    _say_if_lost(reply)
+
+
+def _set_same_training(client: Client, job: Job, options: Namespace, printer: Printer, *, is_on: bool) -> None:
+    effect = "keep the training of its trainer" if is_on else "take any size, even if that skips or repeats samples"
+    confirm(options, f"let {job.id} {effect}")
+    request = pb.SetOptionsRequest(run_id=job.id, reason=_reason(options), same_training=is_on)
+    reply = client.call("SetOptions", request, pb.SetOptionsReply)
+    if not reply.knows_same_training:
+        raise CtlError(ExitCode.USAGE, "this daemon is too old for same_training, so its jobs do not have it")
+    printer.text(f"From its next round on, {job.id} may {effect}.")
     _say_if_lost(reply)
 
 

@@ -7,6 +7,7 @@ GPU; see rdzv.page.transfers.
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 import time
@@ -128,9 +129,19 @@ def _script_has_rdzv() -> bool:
     package = sys.modules["rdzv"]
     others = (module for name, module in list(sys.modules.items()) if name.partition(".")[0] != "rdzv")
     plain = (module for module in others if type(module) is ModuleType)  # a lazy module would be loaded
-    return "rdzv.api.reporting" in sys.modules or any(vars(module).get("rdzv") is package for module in plain)
+    has_reporting = _REPORTING in sys.modules and _REPORTING not in _imported_by_hooks
+    return has_reporting or any(vars(module).get("rdzv") is package for module in plain)
 
 
+def import_for_hook(name: str) -> ModuleType:
+    """Import a module of ours, which must not look like an import by the script."""
+    if _REPORTING not in sys.modules:
+        _imported_by_hooks.add(_REPORTING)
+    return importlib.import_module(name)
+
+
+_REPORTING = "rdzv.api.reporting"
+_imported_by_hooks: set[str] = set()
 _counters: list[_Counter | None] = []  # empty until the first step; None: this process has no page
 os.register_at_fork(after_in_child=_counters.clear)  # the child may be another worker
 

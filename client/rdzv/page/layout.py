@@ -126,6 +126,8 @@ class Word(enum.IntEnum):
     GUARD = 149  # 1: it must not replace or delete the checkpoints in its list
     GATE_MARK = 159  # it begins no save of this step or a later one, by `mark_of`; 0: none
     OPTIMIZERS = 160  # the first of OPTIMIZERS_MAX groups of OptimizerWord
+    # See rdzv.integrations.hooks.
+    ELASTIC_NODES = 192  # from the launcher: the greatest size of the job; 0: its size is fixed
 
 
 class OptimizerWord(enum.IntEnum):

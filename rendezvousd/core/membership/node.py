@@ -80,6 +80,8 @@ class Assignment(Struct, frozen=True, kw_only=True, gc=False):
     master_port: int
     master_offer_id: str
     host_seat: int = 0  # see Round
+    same_training: bool = False
+    elastic_nodes: int = 0
 
 
 class WorkerGroupStatus(Struct, frozen=True, kw_only=True, gc=False):

@@ -209,12 +209,15 @@ def _round(recovery: Recovery, now: float, host: str) -> Round:
     seats: dict[int, Seat] = {}
     trainers = recovery.size
     world_size, restart_count, host_seat = 0, 0, _host_seat(recovery)
+    same_training, elastic_nodes = False, 0
     for uid, report in recovery.reports.items():
         assert report.worker_group is not None
         assignment = report.worker_group.assignment
         assert assignment is not None
         seats[assignment.group_rank] = _seat(uid, report, assignment)
         world_size, restart_count = assignment.world_size, assignment.restart_count
+        if assignment.same_training:  # an older node does not return it
+            same_training, elastic_nodes = True, assignment.elastic_nodes
         master = assignment
         if report.spec.is_service:  # both of its numbers count the services before it
             trainers = assignment.group_rank - (assignment.first_rank - assignment.world_size)
@@ -239,6 +242,8 @@ def _round(recovery: Recovery, now: float, host: str) -> Round:
         sealed_at=now,
         admitted=False,
         host_seat=host_seat,
+        same_training=same_training,
+        elastic_nodes=elastic_nodes,
     )
 
 

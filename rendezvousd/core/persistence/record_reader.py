@@ -232,6 +232,8 @@ def _read_round(stored: StoredRound, parts: _Parts, now: float) -> Round:
         restart_count=stored.restart_count,
         sealed_at=now,
         admitted=stored.admitted,
+        same_training=stored.same_training,
+        elastic_nodes=stored.elastic_nodes,
         given_up=Map((seats[i].uid, ENDS[letter]) for i, letter in enumerate(marks.given_up) if letter != "."),
         ends=Map((seats[i].uid, ENDS[letter]) for i, letter in enumerate(marks.ends) if letter != "."),
         causes=_read_round_causes(parts.round_causes, now),

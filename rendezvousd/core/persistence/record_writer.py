@@ -233,6 +233,8 @@ def _head(job: Job) -> StoredHead:
             number=round_.number,
             restart_count=round_.restart_count,
             admitted=round_.admitted,
+            same_training=round_.same_training,
+            elastic_nodes=round_.elastic_nodes,
             broken=round_.broken_at is not None,
             final=round_.final,
             done=round_.done,

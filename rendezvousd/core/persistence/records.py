@@ -27,7 +27,7 @@ from rendezvousd.core.membership.node import Departure, Failure, NodeUid
 from rendezvousd.core.membership.state import MembershipEnd, Seat
 from rendezvousd.core.scaling.state import GrowthBackoff
 
-MAJOR, MINOR = 1, 6
+MAJOR, MINOR = 1, 7
 
 
 class RecordError(Exception):
@@ -71,6 +71,8 @@ class StoredRound(RecordObject, frozen=True, kw_only=True):
     done: int = 0
     notice: str = ""
     stop: StoredStop | None = None
+    same_training: bool = False
+    elastic_nodes: int = 0
 
 
 class StoredRecovering(RecordObject, frozen=True, kw_only=True):

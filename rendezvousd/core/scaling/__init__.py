@@ -4,6 +4,7 @@ growth.py            when waiting nodes are let in
 resize.py            changes the size of a round when no worker is busy
 saves.py             lets a change wait for the script's next checkpoint
 drains.py            stops all workers at the same step, as for a drain
+same_training.py     in which rounds the workers follow unchanged trainers
 global_batch.py      the sizes at which a trainer keeps its global batch
 operator_options.py  the options that an operator may change
 decisions.py         keeps the operators' decisions on the nodes, for the next daemon

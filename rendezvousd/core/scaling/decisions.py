@@ -18,6 +18,12 @@ def note_options(job: Job) -> Job:
     return replace(job, scaling=replace(job.scaling, has_learned_options=False))
 
 
+def note_same_training(job: Job, *, is_on: bool) -> Job:
+    """Record that an operator has set `same_training`. Without it, the sizes that trainers have asked for are void."""
+    job = _with(job, ends_same_training=not is_on)
+    return job if is_on else replace(job, node_counts=(), scaling=replace(job.scaling, refused_counts=frozenset()))
+
+
 def note_removal(job: Job, node: Node, by: str, reason: str) -> Job:
     """Record that the operator `by` has removed `node`, so that a launcher that comes back with its name can be shown
     why."""

@@ -40,6 +40,8 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
             waiting_at=waiting_at,
             scaling=replace(job.scaling, backoff=GrowthBackoff(short_rounds=job.scaling.backoff.short_rounds)),
         )
+    if event.same_training is not None:
+        job = decisions.note_same_training(job, is_on=event.same_training)
     job = decisions.note_options(replace(job, spec=spec, submitted=submitted))
     if job.running is None or not has_surplus(job):
         return give_up_surplus(job, now)
@@ -53,4 +55,6 @@ def describe(event: OptionsChanged) -> str:
     target = f", a target of {event.target_nodes} nodes" if event.target_nodes else ""
     nodes = nnodes(event.min_nodes, event.max_nodes)
     text = f"{event.by} set --nnodes={nodes}{target} and --max-restarts={event.max_restarts}"
+    if event.same_training is not None:
+        text = f"{event.by} set same_training={event.same_training:d}"
     return f"{text}: {event.reason}" if event.reason else text

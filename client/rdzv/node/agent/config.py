@@ -24,6 +24,7 @@ class Config(Struct, frozen=True, kw_only=True):
     max_nodes: int = 1
     started_nodes: int = 0  # launchers that the scheduler has started with this one; 0: unknown
     watches_work: bool = False  # the launcher gives the facts of work/
+    follows_trainers: bool = False  # see rdzv.node.launcher.trainers
 
     # membership/
     program: Program | None = None  # as at its start; None: no other node's is compared with it

@@ -79,6 +79,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     services: tuple[ServiceHosts, ...] = ()
     scripts: tuple[str, ...] = ()  # the contents that the scripts of the members had; empty: unknown
     alike_roles: tuple[str, ...] = ()  # whose members all have the same command
+    same_training: bool = False  # the workers of all members get the hooks for unchanged trainers
+    elastic_nodes: int = 0  # with `same_training`: the greatest size of the job; 0: its size is fixed
 
     @property
     def has_peers(self) -> bool:
@@ -264,6 +266,7 @@ class MemberInfo(Struct, frozen=True, kw_only=True):
 
     program: Program | None = None
     has_link: bool = False  # it can ask the round's first node while no daemon answers
+    follows_trainers: bool = False  # it can take part in a round with `Assignment.same_training`
     service: ServiceState | None = None
     late_seat: LateSeat | None = None
     started_nodes: int = 0

@@ -71,6 +71,7 @@ def _member(agent: Agent) -> MemberInfo:
     return MemberInfo(
         program=agent.program,
         has_link=config.has_link,
+        follows_trainers=config.follows_trainers,
         service=service,
         late_seat=_late_seat(agent) if config.late_seats and agent.no_processes and not agent.is_current else None,
         started_nodes=config.started_nodes if group is None else 0,

@@ -49,6 +49,7 @@ class RdzvConf:
     spare_timeout_s: float | None = None  # None: never
     submission: str | None = None
     same_command: bool = True
+    same_training: bool = True
     topology: str = ""
     master_port_range: tuple[int, int] | None = None
     is_host: bool | None = None  # whether this node hosts the daemon; None: see --host-daemon
@@ -110,6 +111,7 @@ _ROWS = (
     Key("spare_timeout", "spare_timeout_s", _seconds, "end a node that waits as a spare for this time"),
     Key("submission", "submission", as_name, "label that separates jobs with the same id (text)"),
     Key("same_command", "same_command", boolean, "0: accept nodes with another script or other arguments"),
+    Key("same_training", "same_training", boolean, "0: leave the batch and the saves of trainers alone"),
     Key("topology", "topology", as_name, "label that sorts the nodes, such as a rack (text)"),
     Key("is_host", "is_host", boolean),
     Key("token_file", "", as_file, "file with the token that the daemon requires"),

@@ -317,6 +317,7 @@ def _work_pb(work: Work) -> pb.Work:
         program=None if member.program is None else pb.Program(**msgspec.structs.asdict(member.program)),
         late_round=returned.late_round,
         has_link=member.has_link,
+        follows_trainers=member.follows_trainers,
     )
 
 

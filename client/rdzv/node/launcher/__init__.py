@@ -14,6 +14,7 @@ The workers:
 commands.py        prepares the commands of a round from the agent's state
 workers.py         their files, pages and sockets, and why one has failed
 worker_env.py      their environment and command line
+trainers.py        their hooks for unchanged trainers
 collective_timeout.py  the hooks and variables of `--collective-timeout`
 worker_ends.py     turns the end of a process into facts
 worker_links.py    one socket to each worker

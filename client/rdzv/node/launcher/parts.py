@@ -30,7 +30,7 @@ from rdzv.node.cli.first_fork import SafeImports, safe_imports
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.hosting.host_plan import host_hint
-from rdzv.node.launcher import collective_timeout, draining, file_timer
+from rdzv.node.launcher import collective_timeout, draining, file_timer, trainers
 from rdzv.node.launcher.compile_cache.carrier import Carrier, make_carrier, warn_of_network
 from rdzv.node.launcher.compile_cache.host import cache_hooks
 from rdzv.node.launcher.context import NodeContext
@@ -343,6 +343,7 @@ class LauncherParts:
             enforced_checks=options.enforced_checks,
             check_limit_s=self.health.limit_s,
             watches_work=True,
+            follows_trainers=not trainers.obstacle(options, self._node.environ),
             # A member that leaves after its success could not ask, and the others would pause.
             has_link=options.has_peers and not self._never_replaced and options.exit_barrier_timeout_s is None,
             started_nodes=0 if options.service else started_nodes(self._node.environ),

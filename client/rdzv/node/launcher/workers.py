@@ -27,6 +27,7 @@ from rdzv.node.launcher.oom import moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
+from rdzv.node.launcher.trainers import Trainers
 from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.node.launcher.watch.printed_steps import PrintedSteps
 from rdzv.node.launcher.worker_env import (
@@ -107,6 +108,7 @@ class Workers:
         on_output = PrintedSteps(options.step_pattern, self.pages, warn).feed if options.step_pattern else None
         self.stdio = Stdio(options, environ, stderr, warn, on_output)
         self.output = self.stdio.memory
+        self._trainers = Trainers(options, environ, warn)
         self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False
@@ -161,6 +163,7 @@ class Workers:
         hooks = self.hooks()
         if self.is_guarded and SAVE_HOOKS[0] in hooks:
             hooks += GUARD_HOOKS
+        hooks += self._trainers.begin_round(seat, self.pages)
         # A worker that is started by exec gets these only beside other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate

@@ -89,6 +89,8 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         admitted=False,
         notice=message.notice,
         host_seat=message.host_seat,
+        same_training=message.same_training,
+        elastic_nodes=message.elastic_nodes,
         scripts=tuple(message.scripts),
         alike_roles=tuple(message.alike_roles),
     )

@@ -1,0 +1,75 @@
+"""In which rounds the workers follow unchanged trainers (Same training)."""
+
+from __future__ import annotations
+
+import pytest
+
+from rendezvousd.common.model import Grow
+from rendezvousd.core.events import OptionsChanged, RestartRequested
+from tests.support.job_sim import JobSim
+from tests.support.work import work_with
+
+pytestmark = pytest.mark.smoke
+
+
+def reports(sim, *nodes, **work):
+    for node in nodes:
+        node.work = work_with(follows_trainers=True, **work)
+        sim.report(node)
+
+
+def running(nnodes, *names):
+    """Return a job whose second round has only nodes that follow trainers."""
+    sim = JobSim(nnodes, grow=Grow.NOW, max_restarts=3)
+    nodes = sim.run(*names)
+    assert not sim.round.same_training, "these nodes are like those of an older release"
+    reports(sim, *nodes)
+    restart(sim)
+    return sim, nodes
+
+
+def restart(sim):
+    sim.apply(RestartRequested(by="alice", reason=""))
+    sim.exchange()
+
+
+def steer(sim, least, most, **more):
+    sim.apply(OptionsChanged(by="alice", reason="", min_nodes=least, max_nodes=most, max_restarts=3, **more))
+    sim.exchange()
+
+
+@pytest.mark.parametrize(("nnodes", "elastic_nodes"), [("2", 0), ("1:4", 4)])
+def test_same_training_keeps_the_batch_only_with_a_range(nnodes, elastic_nodes):
+    sim, _ = running(nnodes, "a", "b")
+    assert (sim.round.same_training, sim.round.elastic_nodes) == (True, elastic_nodes)
+
+
+def test_same_training_ends_when_a_node_without_it_joins():
+    sim, nodes = running("1:4", "a", "b")
+    sim.join("c")
+    reports(sim, *nodes, answers=True)
+    sim.exchange()
+    assert (sim.roster(), sim.round.same_training, sim.round.elastic_nodes) == (["a", "b", "c"], False, 0)
+
+
+def test_same_training_a_job_that_was_scaled_stays_elastic():
+    sim, nodes = running("2", "a", "b")
+    steer(sim, 2, 2)
+    restart(sim)
+    assert sim.round.elastic_nodes == 0, "its size has not changed"
+    for size in (1, 2):
+        steer(sim, size, size)
+        reports(sim, *nodes, answers=True)
+        sim.exchange()
+        assert (len(sim.roster()), sim.round.elastic_nodes) == (size, 2)
+
+
+def test_same_training_an_operator_lets_a_waiting_job_shrink():
+    sim, (a, b) = running("1:2", "a", "b")
+    pinned = (sim.round.world_size, sim.round.world_size, False)
+    reports(sim, a, b, world_sizes=pinned)
+    sim.kill(b)
+    sim.exchange()
+    assert sim.job.running is None
+    steer(sim, 1, 2, same_training=False)
+    assert (sim.roster(), sim.round.same_training) == (["a"], False)
