@@ -23,6 +23,8 @@ SAME_DATA = "Pass each training its settings as arguments, and seed its data"
 SEED = "If the script draws without a seed on purpose, --rescue-inexact trains on"
 OWN_VERSION = "Give each version of that file its own name, or keep its content in a variable"
 IN_VARIABLE = "Keep the rows that the script needs in a variable. --rescue-inexact would train on"
+OWN_NUMBER = "Name each file by its step or its epoch, and not by what the folder has"
+WAIT = "Let the training wait for that write, or save with torch.distributed.checkpoint.async_save"
 SAME_NAME = "Give the file a fixed name, and make its folder before the training"
 SHARED_FOLDER = "Write it to storage that outlives the host. --rescue-inexact would train on without it"
 SAME_FOLDER = "Give the script the same output folder in each start"
@@ -85,11 +87,13 @@ class Facts:
     changed_at_top: str = ""  # the same for the lines of an epoch that a resume runs again
     changed_later: str = ""  # the same for a later training of the script, or the lines before that one
     read_too_new: str = ""  # a file that a repeated step reads, and that an earlier round has written after that step
+    listed_too_new: str = ""  # the same for a file that it finds in a folder, before it names another one
     read_late: str = ""  # the same after the repeated steps
     read_emptied: str = ""  # a log that lacks rows since a restart
     read_repeated: str = ""  # a log to which the repeated steps have appended their rows twice
     renamed: Compared = field(default_factory=Compared)  # a file of the training, and the name that the set-up gives it
     uncopied: str = ""  # why a new output folder lacks files of the training
+    unfinished: str = ""  # a file that a thread was writing when a round ended, and that no step would write again
     gone: str = ""  # a file of the training whose folder has vanished, as with the disk of a host
     other_subset: str = ""  # the variable of one with other members, in a script that has loaded no checkpoint
     difference: str = ""  # a sentence about a repeated step, or about its data
@@ -138,6 +142,8 @@ def _about_losses(facts: Facts) -> Reason | None:
     if facts.renamed.differs:
         cause = f"the training has written {facts.renamed.saved}, which the script now calls {facts.renamed.present}"
         return lost(cause, SAME_NAME, facts.renamed.saved)
+    if file := facts.unfinished:
+        return lost(f"a thread was still writing {file} when the round ended", WAIT, file)
     if facts.uncopied:
         return lost(f"the new output folder lacks files of the training: {facts.uncopied}", SAME_FOLDER)
     if file := facts.gone:
@@ -149,6 +155,8 @@ def _about_reads(facts: Facts) -> Reason | None:
     too_new = "which an earlier round has written after the saved step"
     if file := facts.read_too_new:
         return Reason(Doubt.EARLY_READ, f"a repeated step reads {file}, {too_new}", OWN_VERSION, file)
+    if file := facts.listed_too_new:
+        return Reason(Doubt.EARLY_READ, f"a repeated step lists the folder of {file}, {too_new}", OWN_NUMBER, file)
     if file := facts.read_late:
         return Reason(Doubt.LATE_READ, f"the script reads {file}, {too_new}", OWN_VERSION, file)
     if file := facts.read_emptied:

@@ -79,6 +79,7 @@ class FileCheck:
         if not setup.has_files:
             launcher_link.say_once(UNCHECKED)
             shared_paths.guard_loads(later, self._require)
+        self._require(Facts(unfinished=shown(self._files.later.lost_write(saved.step))))
         own = self._files.later.resume(saved.step, self._saved, self._relocated)
         if saved.is_final:  # a trainer repeats nothing then
             own = own._replace(replaced={}, added={})

@@ -20,6 +20,7 @@ from rdzv.rescue.worker.contract import Facts
 from rdzv.rescue.worker.process import file_calls, file_events, file_names, open_files, openers, set_up, watch
 from rdzv.rescue.worker.process.file_calls import TORCH_SAVE, Effect, FileCall
 from rdzv.rescue.worker.process.file_events import Event, real_path
+from rdzv.rescue.worker.process.hand_overs import HandOvers
 from rdzv.rescue.worker.process.later_files import LaterFiles
 from rdzv.rescue.worker.process.openers import Opener
 from rdzv.rescue.worker.process.written_files import (
@@ -67,6 +68,7 @@ class ScriptFiles:
         self.is_loop = loop is not None
         self.written = WrittenFiles(folder, Head(os.getcwd(), dict(set_up.of_process.folders)))
         self.later = LaterFiles(folder, step)
+        self._hand_overs = HandOvers(self.later, step)
         self.texts = file_names.texts_of_set_up()
         self.of_set_up = dict(set_up.of_process.changed)
         self._loop = loop
@@ -86,6 +88,7 @@ class ScriptFiles:
         """Record the files until `stack` closes. What the script does then is the set-up of its next training."""
         file_events.stop()
         file_calls.follow(hooks(stack), Effect.SAVES | Effect.COPIES | Effect.MOVES | Effect.REMOVES, self._change)
+        self._hand_overs.follow(hooks(stack))
         if self.later.is_guarding:
             file_calls.follow(hooks(stack), Effect.LOADS, self._load)
         self._open = set(filter(self._counts, open_files.written_paths()))
@@ -131,6 +134,9 @@ class ScriptFiles:
             set_up.of_process.note_if_temporary(given)
         elif event is Event.MAPS:
             set_up.of_process.note(event, given)
+        elif event is Event.OVERWRITES and self._hand_overs.is_in_task:
+            if not self.is_ours(path := os.path.realpath(given)) and openers.of_this_call() is Opener.SCRIPT:
+                self._hand_overs.note_write(path)
         elif event in (Event.WRITES, Event.APPENDS) and not self._is_paused:
             self._note_opening(os.path.realpath(given), appends=event is Event.APPENDS)
 

@@ -6,6 +6,7 @@ file_calls.py      the functions with which it changes a file in a training
 os_functions.py    replaces those of `os`, which other code compares
 written_files.py   the files that a training has written
 later_files.py     guards the reads of those that have moved on since the saved step
+hand_overs.py      follows the writes that a training hands to a thread
 file_names.py      finds those to which a restart gives another name
 new_folder.py      copies a training's files into the output folder of a restart
 repeated_files.py  lets a repeated step remove or create a file again

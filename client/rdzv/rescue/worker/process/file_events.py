@@ -25,12 +25,16 @@ class Event(enum.Enum):
     MAKES_FOLDER = enum.auto()
     WRITES = enum.auto()  # Python opens the file for that. This follows OVERWRITES if it empties the file
     APPENDS = enum.auto()
+    LISTS = enum.auto()  # a folder
     MAPS = enum.auto()  # into memory that can be written
 
 
 Listener = Callable[[Event, str], None]  # gets the path as the script has given it, before the call runs
 
-_AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree", "mmap.__new__"))
+_LISTING = ("os.listdir", "os.scandir")
+_AUDITED = frozenset(
+    ("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree", "mmap.__new__", *_LISTING)
+)
 _listeners: list[Listener] = []  # at most one
 _guards: list[Listener] = []  # these get all events too, also during the steps
 _muted: set[int] = set()  # threads
@@ -120,6 +124,8 @@ def _translate(name: str, args: tuple[Any, ...]) -> None:
     elif name == "mmap.__new__":
         if args[0] >= 0 and args[2] in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE):
             _report(Event.MAPS, f"/proc/self/fd/{args[0]}")
+    elif name in _LISTING:
+        _report(Event.LISTS, "." if args[0] is None else args[0])
     elif name == "os.truncate":
         _report(Event.OVERWRITES, args[0])
     elif name == "os.rename":

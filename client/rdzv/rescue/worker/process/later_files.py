@@ -52,6 +52,8 @@ class LaterFiles:
         self._suspects = Suspects({}, {}, [], [])
         self._stamps: dict[str, Stamp | None] = {}  # of the suspects, at the resume
         self._read: set[str] = set()  # the added files that repeated steps have read
+        self._listed: dict[str, int] = {}  # the step of the last listing, of each folder with an added file
+        self._unfinished: dict[object, tuple[str, int]] = {}  # a file and the step of the hand-over, by task
         self._last_repeated = -1  # the step of the last known write
         self._require: Callable[[Facts], None] | None = None  # None: it has not resumed
         self._lock = threading.RLock()  # any thread may save, and so may a signal handler
@@ -59,6 +61,12 @@ class LaterFiles:
     @property
     def is_guarding(self) -> bool:
         return bool(self._stamps)
+
+    def lost_write(self, step: int) -> str:
+        """Return a file that a thread was writing when an earlier round ended, if this saved step does not repeat the
+        hand-over. Empty: there is none."""
+        unfinished = self._folder.read(self._ending).get("unfinished", ())
+        return next((path for path, handed_over in unfinished if handed_over <= step), "")
 
     def resume(self, step: int, saved: Mapping[str, Written], relocated: Callable[[Any], Any]) -> Suspects:
         """Take over the record of the earlier rounds, and return the files that it shows beyond this saved step."""
@@ -117,19 +125,38 @@ class LaterFiles:
             self._writes = dict(list(self._writes.items())[-WRITES_MAX:])
             self._post()
 
+    def note_unfinished(self, task: object, path: str, step: int) -> None:
+        with self._lock:
+            if task not in self._unfinished:
+                self._unfinished[task] = path, step
+                self._post()
+
+    def note_finished(self, task: object) -> None:
+        with self._lock:
+            if self._unfinished.pop(task, None) is not None:
+                self._post()
+
     def note_removal(self, path: str) -> None:
         with self._lock:
             self._writes.pop(path, None)
 
     def before_event(self, event: Event, given: str) -> None:
+        if event not in (Event.READS, Event.OVERWRITES, Event.LISTS) or not self._stamps:
+            return
+        path = real_path(given, follows_link=True)
+        if event is Event.LISTS:
+            self._note_listing(path)
+            return
+        if event is Event.OVERWRITES and self._listed:
+            self._check_listings(path)
+        self._before_use(event, path)
+
+    def _before_use(self, event: Event, path: str) -> None:
         """Step aside before the script reads a file that is not as it was at the saved step.
 
         A new file may be a cache, which a repeated step would fill in the same way. It counts only if the script reads
         it and then replaces it.
         """
-        if event not in (Event.READS, Event.OVERWRITES) or not self._stamps:
-            return
-        path = real_path(given, follows_link=True)
         if path not in self._stamps or openers.of_this_call(is_read=True) is not Opener.SCRIPT:
             return
         is_repeated = self._step is not None and self._step() <= self._last_repeated
@@ -148,6 +175,28 @@ class LaterFiles:
         elif is_repeated:
             self._read.add(path)
 
+    def _note_listing(self, folder: str) -> None:
+        if self._step is not None and self._added_below(folder, self._last_repeated) and openers.is_listed_by_script():
+            self._listed[folder] = self._step()
+
+    def _check_listings(self, path: str) -> None:
+        """Step aside before the script writes a new file into a folder that it has listed in this step, if that has
+        shown it a file of an earlier round which this step should be writing instead.
+
+        The name then follows from the listing. A script that only removes old files writes the same names again.
+        """
+        step = None if self._step is None else self._step()
+        for folder in [folder for folder, listed in self._listed.copy().items() if listed == step]:
+            is_new = path.startswith(os.path.join(folder, "")) and not os.path.lexists(path)
+            if is_new and not openers.is_scratch(path) and (file := self._added_below(folder, step or 0)):
+                self._doubt(file, Facts(listed_too_new=shown(file)))
+
+    def _added_below(self, folder: str, step: int) -> str:
+        """Return a file in a folder that an earlier round has added up to this step, and that is still as it was."""
+        inside = os.path.join(folder, "")
+        added = (path for path, at in self._suspects.added.items() if at <= step and path.startswith(inside))
+        return next((path for path in added if self._stamps.get(path) and stamp_of(path) == self._stamps.get(path)), "")
+
     def _react(self, path: str, *, is_repeated: bool) -> None:
         self._doubt(path, Facts(read_too_new=shown(path)) if is_repeated else Facts(read_late=shown(path)))
 
@@ -165,6 +214,6 @@ class LaterFiles:
 
     def _post(self) -> None:
         logs = {"emptied": self._suspects.emptied, "repeated": self._suspects.repeated}
-        fields = {"writes": self._writes, "names": self.names, **logs}
+        fields = {"writes": self._writes, "names": self.names, "unfinished": list(self._unfinished.values()), **logs}
         content = json.dumps(of_this_round(fields)).encode()
         posting.post(Put(os.fsencode(self._folder.stem), self._ending, content))

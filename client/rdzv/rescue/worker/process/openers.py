@@ -49,6 +49,28 @@ def of_this_call(*, is_read: bool = False) -> Opener:
     return Opener.SCRIPT
 
 
+def may_hand_over() -> bool:
+    """Return whether the present call of a hook comes from the script, or from a trainer that saves for it.
+
+    torch's own checkpoints in a thread show whether they are complete, and other libraries write no results.
+    """
+    modules = (f"{frames.module_of(frame)}." for frame in frames.stack())
+    caller = next((module for module in modules if not module.startswith(_PASSING)), "")
+    package = caller.partition(".")[0]
+    return package in policy.FRAMEWORKS - {"torch"} or (package != "rdzv" and not policy.is_library(caller[:-1]))
+
+
+def is_listed_by_script() -> bool:
+    """Return whether the script lists a folder by itself, and not an import, a trainer or a logger."""
+    for frame in frames.stack():
+        module = f"{frames.module_of(frame)}."
+        if "importlib" in module:
+            return False
+        if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith(_PASSING):
+            return not policy.is_library(module[:-1])
+    return False
+
+
 def is_scratch(path: str) -> bool:
     """Return whether this real path is that of a device, a lock, a temporary file or compiled code."""
     folder = os.path.dirname(path)
