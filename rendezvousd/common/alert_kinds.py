@@ -107,6 +107,7 @@ HEALED = _add("healed", "a step that was finite in a later try, or a restart tha
 STEPS_ASIDE = _add("steps-aside", "why a restart does not resume", "rescue/overview.md", "when-it-steps-aside")
 RESUME_DIFFERS = _add("resume-differs", "a repeated step that differs", "rescue/messages.md", "the-resume-differs")
 NEW_FOLDER = _add("new-folder", "both output folders of a run", "rescue/rules.md", "a-set-up-that-differs")
+LOST_ROWS = _add("lost-rows", "a log that a restart has emptied", "rescue/rules.md", "which-files-count")
 AT_RISK = _add(
     "at-risk",
     "a failure that would cost more than estimated, or a rescue that is off",

@@ -24,10 +24,7 @@ from torch.utils.data import (
 
 from rdzv.bare.wire import RESCUE_SOCKET
 
-_CANNOT = (
-    "rdzv: after a stop within an epoch, {} would begin the epoch again, and Lightning would end it early. "
-    "Use a DataLoader with torch's own samplers, or torchdata's StatefulDataLoader."
-)
+_CANNOT = "rdzv: after a stop within an epoch, {} would begin the epoch again, and Lightning would end it early. {}."
 
 
 class Batches(BatchSampler):  # type: ignore[misc]  # it has no types here
@@ -84,7 +81,14 @@ def problem(loader: Any) -> str:
         return ""
     has_sampler = is_mapped(loader) and type(loader.batch_sampler) is BatchSampler
     detail = f" with its {type(loader.batch_sampler.sampler).__name__}" if has_sampler else ""
-    return _CANNOT.format(f"the training's {type(loader).__name__}{detail}")
+    return _CANNOT.format(f"the training's {type(loader).__name__}{detail}", cure(loader))
+
+
+def cure(loader: Any) -> str:
+    """Return a sentence about how a loader with a `problem` could continue an epoch."""
+    if isinstance(loader, list | tuple | dict):
+        return "Make each of its loaders a StatefulDataLoader of torchdata"
+    return "Use a DataLoader with torch's own samplers, or torchdata's StatefulDataLoader"
 
 
 def is_mapped(loader: Any) -> bool:

@@ -21,6 +21,7 @@ OWN_FOLDER = "Give each training its own folder, and change no file of an earlie
 SAME_ITEMS = "Give rdzv.epochs() the same items in each start"
 SAME_DATA = "Pass each training its settings as arguments, and seed its data"
 SEED = "If the script draws without a seed on purpose, --rescue-inexact trains on"
+SAME_STEPS = "Keep what the steps change in the rdzv.State, and add no mask, hook or module during the training"
 OWN_VERSION = "Give each version of that file its own name, or keep its content in a variable"
 IN_VARIABLE = "Keep the rows that the script needs in a variable. --rescue-inexact would train on"
 OWN_NUMBER = "Name each file by its step or its epoch, and not by what the folder has"
@@ -178,7 +179,7 @@ def _about_data(facts: Facts) -> Reason | None:
         return Reason(Doubt.POSITION, cause, OWN_CHECKPOINTS)
     if facts.difference and facts.has_ended:  # it may be another training, so no option lets it take those weights
         return Reason(Doubt.POSITION, "this training looks like a finished one, but has another batch", SAME_DATA)
-    return Reason(Doubt.STEP, facts.difference, SEED) if facts.difference else None
+    return Reason(Doubt.STEP, facts.difference, f"{SAME_STEPS}. {SEED}") if facts.difference else None
 
 
 def first_changed(files: Iterable[str], changed: Container[str]) -> str:

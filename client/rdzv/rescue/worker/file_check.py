@@ -24,6 +24,8 @@ from rdzv.rescue.worker.setups import Setup
 from rdzv.rescue.worker.stepping_aside import shown, write_record
 from rdzv.state import exchange, meanwhile, values
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.alert_kinds import LOST_ROWS
+from rendezvousd.common.text import listed
 
 SENT_MAX = 256  # of the newest paths of each kind, which rank 0 gets from each other rank
 UNCHECKED = "an earlier release has saved this step, so the script's files are not checked"
@@ -81,6 +83,7 @@ class FileCheck:
             shared_paths.guard_loads(later, self._require)
         self._require(Facts(unfinished=shown(self._files.later.lost_write(saved.step))))
         own = self._files.later.resume(saved.step, self._saved, self._relocated)
+        self._name_emptied_logs(own.emptied)
         if saved.is_final:  # a trainer repeats nothing then
             own = own._replace(replaced={}, added={})
         self._moves, suspects, new = self._agree(setup, own)
@@ -132,6 +135,12 @@ class FileCheck:
                 self._rewritten.add(changed)
             else:
                 self._require(Facts(changed_at_top=shown(contract.first_changed(self._needed(), {changed}))))
+
+    def _name_emptied_logs(self, emptied: Iterable[str]) -> None:
+        """Raise the alert that the job's last line repeats. A logger only loses its buffer."""
+        logs = {path: self._saved[path] for path in emptied if path in self._saved and path in self._files.of_set_up}
+        if names := [shown(path) for path, written in logs.items() if not written.is_of_logger]:
+            launcher_link.alert(LOST_ROWS, f'a restart has emptied the log {listed(names)}; open a log with "a"')
 
     def _whole(self) -> list[str]:
         return [path for path, written in self._saved.items() if written.log_bytes is None]

@@ -121,6 +121,8 @@ class ScriptFiles:
             return
         new, self._new = self._new, set()
         new = set(filter(self.written.get, new.copy()))  # a temporary one has been renamed by now
+        # A restart gives another name to a file with the id of its process, as that of a SummaryWriter has.
+        new = {path for path in new if str(os.getpid()) not in os.path.basename(path).split(".")}
         if not self.written.head.taken:  # that has had its line
             self._forecast(Facts(changed_by_set_up=shown(contract.first_changed(sorted(new), self.of_set_up))))
         if self.written.has_forgotten:

@@ -221,9 +221,10 @@ def test_whose_file_it_is(module, opener):
     assert eval("find()", {"__name__": module, "find": openers.of_this_call}).name == opener
 
 
-def test_a_file_of_logging_is_a_log(job, caplog):
+@pytest.mark.parametrize("mode", ["w", "a"])
+def test_a_file_of_logging_is_a_log_and_is_named_if_a_restart_has_emptied_it(job, caplog, mode):
     def run(script):
-        handler = logging.FileHandler("train.log", "w")
+        handler = logging.FileHandler("train.log", mode)
         try:
             loop(script, lambda _: handler.handle(logging.makeLogRecord({"msg": "row"})))
         finally:
@@ -231,6 +232,29 @@ def test_a_file_of_logging_is_a_log(job, caplog):
 
     job.fail(run, Script(("begin", 18)))
     assert (as_script(run).state.step, resumed_steps(caplog)) == (40, [14])
+    assert ("a restart has emptied the log train.log" in "".join(job.said("alert"))) == (mode == "w")
+
+
+@pytest.mark.parametrize("has_pid", [True, False])
+def test_a_file_with_the_id_of_its_process_gets_no_forecast(job, caplog, has_pid):
+    path = Path(f"events.{os.getpid() if has_pid else 'all'}.0")
+
+    def run(script):
+        path.write_text("head")
+        loop(script, lambda _: path.open("a").close())
+
+    job.fail(run, Script(("begin", 18)))
+    assert ("will step aside" in caplog.text) != has_pid
+
+
+def test_a_loop_without_updates_is_named_after_its_first_epoch(job, caplog):
+    def run(script):
+        for epoch in rdzv.epochs(script.state, range(3)):
+            assert ("it has made no update" in caplog.text) == (epoch > 1)
+            for _ in rdzv.batches(script.state, range(2)) if epoch else ():
+                pass
+
+    as_script(run)
 
 
 # ---------------------------------------------------------------------------------------------------- exit code 92

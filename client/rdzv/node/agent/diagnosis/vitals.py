@@ -15,6 +15,7 @@ from rdzv.node.agent.state import Agent, Step
 from rendezvousd.common.alert_kinds import (
     BAD_NODE,
     HEALED,
+    LOST_ROWS,
     LOST_STEPS,
     NEW_FOLDER,
     RESUME_DIFFERS,
@@ -96,7 +97,8 @@ def reservation(agent: Agent) -> str:
         if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last)
     )
     folders = [it for it in agent.diagnosis.alerts_printed if it.kind == NEW_FOLDER]
-    texts = [it.text for it in (*list(found)[:1], *folders[-1:])] + lost_steps(agent)
+    logs = [it for it in agent.diagnosis.alerts_printed if it.kind == LOST_ROWS]
+    texts = [it.text for it in (*list(found)[:1], *folders[-1:], *logs[-1:])] + lost_steps(agent)
     return f", but {'; '.join(texts)}" if texts else ""
 
 

@@ -161,7 +161,7 @@ def _obstacle(trainer: Any) -> str:
         if any(it.__name__ in _UNSUPPORTED for it in type(callback).__mro__):
             return f"{type(callback).__name__} rebuilds its model or its schedule"
     if loaders.problem(trainer.train_dataloader):
-        return "its loader cannot continue an epoch (torch's own samplers can, and torchdata's StatefulDataLoader)"
+        return f"its loader cannot continue an epoch. {loaders.cure(trainer.train_dataloader)}"
     return ""
 
 

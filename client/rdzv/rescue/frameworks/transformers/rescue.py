@@ -383,6 +383,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def _restore_shared(self, shared: dict[str, Any]) -> None:
         vars(self._trainer.args).update(shared["arguments"])
+        # The repeated step has counted its tokens again.
+        self._trainer.state.num_input_tokens_seen = json.loads(shared["state"])["num_input_tokens_seen"]
         self._of_replay.close()  # a kill would leave its folder behind
 
     def _exportable(self) -> dict[str, list[Any]]:

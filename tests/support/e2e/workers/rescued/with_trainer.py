@@ -44,6 +44,7 @@ class Faults(TrainerCallback):
         self.case.at("begin", state.global_step + 1)
 
     def on_pre_optimizer_step(self, args, state, control, **_):
+        state.num_input_tokens_seen += 7  # as TRL counts them
         self.case.at("gradients", state.global_step + 1)
 
     def on_optimizer_step(self, args, state, control, **_):
@@ -177,6 +178,7 @@ def train(case, **sharding):
             {key: it for key, it in log.items() if "loss" in key or "rate" in key} for log in trainer.state.log_history
         ]
         results.append({"weights": digest(_whole(model)), "logs": repr(logs), "best": trainer.state.best_metric})
+        results[-1]["tokens"] = trainer.state.num_input_tokens_seen
         case.at("after", 10**6)
     trainer.accelerator.state._mixed_precision = "no"
     torch.distributed.barrier()

@@ -75,8 +75,15 @@ def _epochs(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -
                 loop.end_pass(loop.present)
                 loop.steps.end_pass()
             yield item
-        if number >= 0 and loop.run.is_armed and not steps and not loop.steps.count:
-            launcher_link.name_obstacle("it has made no update inside rdzv.batches()")
+            if loop.place.earlier and not steps:  # it has had a pass
+                _name_missing_update(loop)
+        if number >= 0 and not steps:
+            _name_missing_update(loop)
+
+
+def _name_missing_update(loop: ResumableLoop) -> None:
+    if loop.run.is_armed and not loop.steps.count:
+        launcher_link.name_obstacle("it has made no update inside rdzv.batches()")
 
 
 def batches(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -> Iterator[tuple[int, Any]]:
