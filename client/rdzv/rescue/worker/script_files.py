@@ -256,7 +256,7 @@ class ScriptFiles:
                 self._forget(source)
         if sources:
             self.later.note_writes({file: stamp_of(file) for file in sources})
-        if sources and epoch is None and loop is not None and loop.is_at_top():
+        if sources and epoch is None and loop is not None and loop.is_at_top() and not self._hand_overs.is_in_task:
             self._forecast(Facts(changed_at_top=shown(next(iter(sources)))))
 
     def _forget(self, file: str) -> None:

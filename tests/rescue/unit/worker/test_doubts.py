@@ -222,7 +222,9 @@ def test_whose_file_it_is(module, opener):
 
 
 @pytest.mark.parametrize("mode", ["w", "a"])
-def test_a_file_of_logging_is_a_log_and_is_named_if_a_restart_has_emptied_it(job, caplog, mode):
+def test_a_file_of_logging_is_a_log_and_is_named_if_a_restart_has_emptied_it(job, caplog, monkeypatch, mode):
+    monkeypatch.setattr(launcher_link, "_is_wanted", lambda _: True)
+
     def run(script):
         handler = logging.FileHandler("train.log", mode)
         try:
