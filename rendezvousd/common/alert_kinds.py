@@ -103,6 +103,13 @@ REPLICA = _add("replica", "replicas whose weights differ")
 SCALER = _add("scaler", "a `GradScaler` that skips every update")
 HEALED = _add("healed", "a step that was finite in a later try, or a restart that is given back because no rank hung")
 
+FAILED_GROWTH = _add(
+    "failed-growth", "a script that fails at a larger size", "concepts/elastic-jobs.md", "other-scripts"
+)
+NO_STEP_AFTER_GROWTH = _add(
+    "no-step-after-growth", "a larger round that succeeds without a step", "concepts/elastic-jobs.md", "other-scripts"
+)
+
 # --rescue
 STEPS_ASIDE = _add("steps-aside", "why a restart does not resume", "rescue/overview.md", "when-it-steps-aside")
 RESUME_DIFFERS = _add("resume-differs", "a repeated step that differs", "rescue/messages.md", "the-resume-differs")

@@ -14,6 +14,7 @@ Choice = TypeVar("Choice", bound=str)
 
 COUNT_MAX = 2**31 - 1  # sent as 32 bits
 SECONDS_MAX = (2**32 - 1) // 1000  # sent as 32 bits of milliseconds
+DIVIDEND_MAX = 1 << 24  # of a number that the size of a round must divide. The core lists its divisors
 HEARTBEAT_MIN_S = 0.05  # more frequent reports are a load, and the pauses of a busy interpreter look like lost ones
 LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
 _UNITS_S = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}

@@ -82,6 +82,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     # Other folders set these, and membership obeys them.
     node_counts: OnNodes[tuple[int, ...]] = ()  # the only sizes of a round, sorted; empty: any
+    nodes_max: Transient[int] = 0  # a larger round has failed; 0: no limit
     outvoted: Derived[frozenset[Version]] = frozenset()  # versions of scripts that get no seat
     distrusted: Derived[frozenset[str]] = frozenset()  # health checks that keep no node from a seat
     retry_at: Transient[float | None] = None  # no round is sealed before the next try of an outage
@@ -125,6 +126,15 @@ class Job(Struct, frozen=True, kw_only=True):
         """The options that a joining node must match: those with which the job was submitted, even if an operator has
         changed `spec` since."""
         return self.spec if self.submitted is None else self.submitted
+
+    @property
+    def round_sizes(self) -> tuple[int, ...]:
+        """The only numbers of nodes that a round may have, sorted. Empty: any multiple of `spec.unit`."""
+        sizes = self.node_counts or self.spec.divisors
+        if not self.nodes_max:
+            return sizes
+        unit = self.spec.unit
+        return tuple(it for it in sizes or range(unit, self.nodes_max + 1, unit) if it <= self.nodes_max) or sizes
 
     @property
     def running(self) -> Round | None:

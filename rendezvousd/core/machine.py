@@ -49,7 +49,7 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, Node, NodeReport
 from rendezvousd.core.membership.state import Ending
 from rendezvousd.core.rescue import partners, rescue, shards
-from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize, same_training
+from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize, same_training, sizes
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import notifier
 from rendezvousd.core.store import store_loss
@@ -151,7 +151,7 @@ def _find_root_cause(job: Job, now: float) -> Job:
     job = precedence.choose_root_cause(job, now)
     job = peers.settle(job, now)
     job = notifier.settle(job)  # a job that ends keeps its notifier
-    return root_cause.fix_root_cause(job, now)
+    return root_cause.fix_root_cause(sizes.excuse(job), now)
 
 
 def _end_job(job: Job, limits: Limits, now: float) -> Job:
@@ -161,7 +161,7 @@ def _end_job(job: Job, limits: Limits, now: float) -> Job:
     """
     job = bad_hosts.end_pauses(job, now)
     job = programs.settle(job, limits, now)  # members may have gone
-    job = ending.succeed(job, now)
+    job = sizes.settle(ending.succeed(job, now))
     job = ending.note_short(job, now)
     return giving_up.fail_if_hopeless(job, now)
 

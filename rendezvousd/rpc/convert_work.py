@@ -10,6 +10,7 @@ from rendezvousd.common import trainings
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescueState
 from rendezvousd.common.program import Program
 from rendezvousd.common.services import ServiceState
+from rendezvousd.common.values import DIVIDEND_MAX
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import ALERTS_MAX, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall, Vitals
 from rendezvousd.core.persistence.memo import from_memo
@@ -21,7 +22,6 @@ from rendezvousd.v1.values import read_checkpoints, read_decisions, read_pauses,
 RESCUE_BYTES = 1024  # it has a path
 BUSY_BYTES = 256
 LINEAGE_BYTES = 128
-DIVISOR_OF_MAX = 1 << 24  # the core lists its divisors
 WORK_BYTES = 4096  # the same
 _IDLE = Work()
 
@@ -66,7 +66,7 @@ def _common_work(it: pb.Work) -> Work:
             busy=cut(it.busy, BUSY_BYTES, one_line=True),
             saves=it.saves,
             follows_trainers=it.follows_trainers,
-            world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
+            world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVIDEND_MAX else None,
             decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.for_scaling.decisions,
             checkpoints=read_checkpoints(it.checkpoints)
             if it.HasField("checkpoints")

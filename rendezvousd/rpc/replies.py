@@ -22,7 +22,7 @@ from rendezvousd.core.membership.node import Departure, Failure
 from rendezvousd.core.membership.state import Ending, Seat
 from rendezvousd.core.rescue import shards
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import saves
+from rendezvousd.core.scaling import saves, sizes
 from rendezvousd.core.status import notifier
 from rendezvousd.core.status.explain import getting_ready
 from rendezvousd.core.status.going_back import went_back
@@ -136,14 +136,11 @@ def add_work(message: pb.DesiredState, job: Job) -> None:
     """Add what all nodes must know of the job's work."""
     if job.scaling.change is not None:
         message.work.asks = True
-    if text := saves.awaited(job):
-        message.work.awaits_save = text
     if job.counts.holders:
         message.work.state_is_held = True
     if (reached := job.status.reached) is not None:
         message.work.reached.CopyFrom(pb.Reached(round=reached.round, step=reached.step))
-    if text := went_back(job):
-        message.work.went_back = text
+    _add_texts(message, job)
     if (plan := job.rescue.plan) is not None:  # also in the next round, for nodes that had no part in it
         message.work.rescue.CopyFrom(
             pb.RescuePlan(
@@ -156,6 +153,15 @@ def add_work(message: pb.DesiredState, job: Job) -> None:
         message.work.ended_round = job.rescue.ended_round
     if job.rescue.trainings:
         message.work.trainings.extend(job.rescue.trainings)
+
+
+def _add_texts(message: pb.DesiredState, job: Job) -> None:
+    if text := saves.awaited(job):
+        message.work.awaits_save = text
+    if text := went_back(job):
+        message.work.went_back = text
+    if job.ending is not None and (text := sizes.describe(job)):
+        message.work.sizes = text
 
 
 def add_unity(message: pb.DesiredState, job: Job) -> None:

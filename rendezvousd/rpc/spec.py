@@ -12,7 +12,7 @@ from rendezvousd.common.model import OnDaemonLoss
 from rendezvousd.common.program import WORDS_MAX
 from rendezvousd.common.services import Need, as_service, checked_needs
 from rendezvousd.common.text import one_line
-from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
+from rendezvousd.common.values import DIVIDEND_MAX, HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.membership.command import Command
 from rendezvousd.core.membership.job_spec import JobSpec
@@ -171,6 +171,7 @@ def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) ->
             timing = timing_with_worker_lease(timing, takeover_s)
         elif timing.lease_s <= worker_lease_min_s(timing, takeover_s):
             unfit.append(_lease_too_short(timing, takeover_s))
+    check_number("spec.dividend", spec.dividend, DIVIDEND_MAX)
     job = JobSpec(
         min_nodes=spec.min_nodes,
         max_nodes=spec.max_nodes,
@@ -179,6 +180,7 @@ def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) ->
         grow=choice("spec.grow", GROWS, spec.grow),
         node_multiple=spec.node_multiple or 1,
         segment_size=spec.segment_size,
+        dividend=spec.dividend,
         timing=timing,
         given=given,
     )
@@ -192,6 +194,9 @@ def check_shape(spec: JobSpec) -> None:
     for name, size in sizes.items():
         if size % spec.unit:
             raise BadRequest(f"{name}={size}: expected a multiple of {spec.unit} (node_multiple, segment_size)")
+    wanted = range(spec.target_nodes or spec.min_nodes, spec.wanted_nodes + 1)
+    if spec.dividend and not any(size in wanted for size in spec.divisors):
+        raise BadRequest(f"the number of nodes must divide {spec.dividend}, because the script has ${{N/world_size}}")
 
 
 def job_timing(timeouts: pb.Timeouts, timing: Timing) -> tuple[Timing, tuple[str, ...]]:

@@ -30,6 +30,7 @@ KNOWN_OPTIONS = frozenset(
         "--segment-size",
         "--service",
         "--needs",
+        "${N/world_size}",
     }
 )
 VERSION_MAX, OPTION_MAX = 50, 100  # characters of them in a text

@@ -32,6 +32,7 @@ from rendezvousd.core.membership.state import Seat
 from rendezvousd.core.rescue import trainings
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import growth, saves
+from rendezvousd.core.scaling.sizes import describe as describe_sizes
 from rendezvousd.core.status import avoidable
 from rendezvousd.core.status.explain import (
     WaitsFor,
@@ -239,6 +240,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         left_over=(shape.usable(job) if job.lineup.places else job.counts.usable)
         - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.status.went_back,
+        sizes=describe_sizes(job),
         awaits_save=saves.awaited(job),
         rescue_from=trainings.rescue_from(job),
         recurring_error=_recurring_error(job),

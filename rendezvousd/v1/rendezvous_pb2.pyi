@@ -2296,6 +2296,7 @@ class Spec(google.protobuf.message.Message):
     MAY_HOST_FIELD_NUMBER: builtins.int
     NODE_MULTIPLE_FIELD_NUMBER: builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: builtins.int
+    DIVIDEND_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
     NEEDS_FIELD_NUMBER: builtins.int
     ENDS_WITH_LOSS_FIELD_NUMBER: builtins.int
@@ -2346,6 +2347,8 @@ class Spec(google.protobuf.message.Message):
     """(job) A round consists of groups of this many nodes with consecutive ranks, each from one domain: see `topology` and
     Health.domain. min_nodes and max_nodes are multiples of it. 0: no groups
     """
+    dividend: builtins.int
+    """(job) The number of nodes of each round divides this, which is at most 2^24. 0: any"""
     service: builtins.str
     """The node runs this service. It has one slot and no ranks, and its (job) fields count only until a node that trains
     has joined. Empty: the node trains.
@@ -2398,13 +2401,14 @@ class Spec(google.protobuf.message.Message):
         may_host: builtins.bool = ...,
         node_multiple: builtins.int = ...,
         segment_size: builtins.int = ...,
+        dividend: builtins.int = ...,
         service: builtins.str = ...,
         needs: collections.abc.Iterable[global___Need] | None = ...,
         ends_with_loss: builtins.bool = ...,
         expected_nodes: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "ends_with_loss", b"ends_with_loss", "entry_digest", b"entry_digest", "expected_nodes", b"expected_nodes", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "needs", b"needs", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "service", b"service", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "dividend", b"dividend", "ends_with_loss", b"ends_with_loss", "entry_digest", b"entry_digest", "expected_nodes", b"expected_nodes", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "needs", b"needs", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "service", b"service", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -3248,6 +3252,7 @@ class JobWork(google.protobuf.message.Message):
     STATE_IS_HELD_FIELD_NUMBER: builtins.int
     REACHED_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
+    SIZES_FIELD_NUMBER: builtins.int
     RESCUE_FIELD_NUMBER: builtins.int
     CAN_RESCUE_FIELD_NUMBER: builtins.int
     PAUSES_FIELD_NUMBER: builtins.int
@@ -3274,6 +3279,8 @@ class JobWork(google.protobuf.message.Message):
     """a member reports `Work.holds_state`"""
     went_back: builtins.str
     """one line for people, if the last round began at an earlier step"""
+    sizes: builtins.str
+    """for people: each size of an ended job with its steps; empty: it has had only one"""
     can_rescue: builtins.bool
     """the daemon will name a writer, because a node reports a Rescue"""
     ended_round: builtins.int
@@ -3343,6 +3350,7 @@ class JobWork(google.protobuf.message.Message):
         state_is_held: builtins.bool = ...,
         reached: global___Reached | None = ...,
         went_back: builtins.str = ...,
+        sizes: builtins.str = ...,
         rescue: global___RescuePlan | None = ...,
         can_rescue: builtins.bool = ...,
         pauses: global___Pauses | None = ...,
@@ -3365,7 +3373,7 @@ class JobWork(google.protobuf.message.Message):
         store_kept_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "save_moves", b"save_moves", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "save_moves", b"save_moves", "sizes", b"sizes", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -5056,6 +5064,7 @@ class JobView(google.protobuf.message.Message):
     CORDONED_HOSTS_FIELD_NUMBER: builtins.int
     BUSY_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
+    SIZES_FIELD_NUMBER: builtins.int
     LEFT_OVER_FIELD_NUMBER: builtins.int
     STEPS_MEASURED_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
@@ -5108,6 +5117,8 @@ class JobView(google.protobuf.message.Message):
     """the worker that a change of size or the next round waits for, for people; empty: none"""
     went_back: builtins.str
     """the last time that a round began at an earlier step, for people; empty: none did"""
+    sizes: builtins.str
+    """as in JobWork, but at any time"""
     left_over: builtins.int
     """fit nodes that complete no multiple and no segment, even if the round had room for all"""
     steps_measured: builtins.bool
@@ -5225,6 +5236,7 @@ class JobView(google.protobuf.message.Message):
         cordoned_hosts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         busy: builtins.str = ...,
         went_back: builtins.str = ...,
+        sizes: builtins.str = ...,
         left_over: builtins.int = ...,
         steps_measured: builtins.bool = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
@@ -5247,7 +5259,7 @@ class JobView(google.protobuf.message.Message):
         script: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "alert_is_standing", b"alert_is_standing", "break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "script", b"script", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "script", b"script", "service_count", b"service_count", "sizes", b"sizes", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_alert_is_standing", b"_alert_is_standing"]) -> typing.Literal["alert_is_standing"] | None: ...
 
 global___JobView = JobView

@@ -363,7 +363,7 @@ class InvariantChecker(ReportRecords):
             is_suspect = any(retry and retry.suspect and retry.suspect.name == name for retry in retries)
             if self._faults(before, name, FaultKind.NUMBERS, FaultKind.SLOW) or is_suspect:
                 continue
-            assert before.spec.unit > 1 or before.node_counts, f"live member {uid} lost its seat"
+            assert before.spec.unit > 1 or before.round_sizes or after.nodes_max, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:
                 rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
@@ -429,6 +429,7 @@ class InvariantChecker(ReportRecords):
         assert not is_for_slots or after.nodes[first.uid].work.for_failures.recap.blames_slots
         if (
             is_refused
+            or self._follows_growth(before, after, record)
             or is_for_slots
             or (cause is not None and cause.failure is not None and cause.failure.kind in ("preload", "not-finite"))
         ):
@@ -446,6 +447,12 @@ class InvariantChecker(ReportRecords):
         if charged:
             assert broken.uid not in self.charged
             self.charged.add(broken.uid)
+
+    def _follows_growth(self, before: Job, after: Job, record: RoundRecord) -> bool:
+        """Return whether the daemon has excused a round (Failed growth). It must be larger than one with steps."""
+        is_excused = after.scaling.sizes.excused_round == before.round.number
+        assert not is_excused or 0 < before.scaling.sizes.trained_nodes < len(record.seats)
+        return is_excused
 
     def _suspended(self, before: Job, after: Job, record: RoundRecord, first: Evidence, now: float) -> set[NodeUid]:
         """Return the nodes that must sit out because only their own workers keep failing, and update the records."""

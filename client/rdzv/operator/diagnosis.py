@@ -83,7 +83,8 @@ def why_job(facts: Facts) -> Diagnosis:
     alerts = [text for kind, text in facts.job.alerts.items() if kind != repeated]
     trouble = facts.trouble if facts.backend == "local" else ""  # it stops no job
     report = f"its report is {facts.job.report}" if facts.job.report else ""
-    more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings, trouble, report) if text)
+    texts = (facts.job.sizes, facts.job.went_back, *alerts, *standings, trouble, report)
+    more = (sentence(text) for text in texts if text)
     return replace(found, text=" ".join((found.text, *more)))
 
 

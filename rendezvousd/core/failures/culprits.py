@@ -20,7 +20,13 @@ _ERRORS_OF_HOSTS = {CauseKind.NODE_LOST: error_of("lost node"), CauseKind.HARDWA
 
 def has_own_rule(job: Job, round_: Round) -> bool:
     """Return whether the failure that broke `round_` is repeated without using a restart by a special rule: a failed
-    preload, a step with gradients that are not finite, a probe, or a refused world size."""
+    preload, a step with gradients that are not finite, a probe, a refused world size, or a growth that
+    has failed."""
+    return round_.number == job.scaling.sizes.excused_round or is_repeated_on_purpose(job, round_)
+
+
+def is_repeated_on_purpose(job: Job, round_: Round) -> bool:
+    """Return whether one of the rules of `has_own_rule` applies that the workers themselves have invoked."""
     cause = round_.causes[0]
     if cause.failure is not None and cause.failure.kind in (PRELOAD, NOT_FINITE, PROBED):
         return True

@@ -27,7 +27,7 @@ class Why(enum.Enum):
 
     FAILURE = enum.auto()
     NO_FAILURE = enum.auto()  # a lost node, growth, an operator, the network or the hardware
-    OWN_RULE = enum.auto()  # Fall back, Retry, Probe or Global batch
+    OWN_RULE = enum.auto()  # Fall back, Retry, Probe, Global batch or Failed growth
     OUTAGE_OR_RESCUE = enum.auto()
     SLOTS = enum.auto()  # they may have taken the memory that a worker has lacked
     NO_START = enum.auto()

@@ -100,6 +100,7 @@ def disagreement(job: JobSpec, node: JobSpec) -> str:
         ("--max-restarts", job.max_restarts, node.max_restarts),
         ("--on-daemon-loss", job.on_daemon_loss.value, node.on_daemon_loss.value),
         ("--node-multiple", job.node_multiple, node.node_multiple),
+        ("${N/world_size} over --nproc-per-node", job.dividend or _NOT_SET, node.dividend or _NOT_SET),
         ("--segment-size", job.segment_size or _NOT_SET, node.segment_size or _NOT_SET),
         ("grow", job.grow.value, node.grow.value),
     ):

@@ -28,7 +28,7 @@ def ready(job: Job) -> int:
 
 def largest(job: Job) -> int:
     """Return the size of a full round, which is sealed without a last call."""
-    return shape.fit(job, job.spec.wanted_nodes) if job.node_counts else job.spec.wanted_nodes
+    return shape.fit(job, job.spec.wanted_nodes) if job.round_sizes else job.spec.wanted_nodes
 
 
 def has_last_call(job: Job, awaited_until_at: float | None) -> bool:

@@ -80,7 +80,7 @@ def is_short(job: Job) -> bool:
 
 def fit(job: Job, nodes: int) -> int:
     """Return the largest number of nodes up to `nodes` that a round of this job may have. 0: there is none."""
-    if not (counts := job.node_counts):
+    if not (counts := job.round_sizes):
         return nodes - nodes % job.spec.unit
     return counts[at - 1] if (at := bisect_right(counts, nodes)) else 0
 
@@ -89,7 +89,7 @@ def usable(job: Job) -> int:
     """Return how many nodes can get a seat in the next round, when all are ready. Rests of segments do not count."""
     nodes = job.domains.usable if job.spec.segment_size else job.counts.usable
     nodes = _in_places(job, nodes, lambda part: _usable_of(job, part))
-    return fit(job, nodes) if job.node_counts else nodes
+    return fit(job, nodes) if job.round_sizes else nodes
 
 
 def usable_without(job: Job, out: Collection[NodeUid]) -> int:
@@ -161,9 +161,12 @@ def explain(job: Job) -> str:
     """Return the job's constraint on the size of a round for people, such as "a round needs a multiple of 4 nodes".
     Empty: it has none."""
     spec = job.spec
-    if counts := [str(it) for it in job.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
+    if job.nodes_max:
+        return f"the script has failed on more than {job.nodes_max} {'node' if job.nodes_max == 1 else 'nodes'}"
+    if counts := [str(it) for it in job.round_sizes if spec.min_nodes <= it <= job.agreed.max_nodes]:
         sizes = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
-        return f"the trainer can keep its global batch only with {sizes} {'node' if counts == ['1'] else 'nodes'}"
+        keeper = "trainer" if job.node_counts else "script"
+        return f"the {keeper} can keep its global batch only with {sizes} {'node' if counts == ['1'] else 'nodes'}"
     demands = [f"a multiple of {spec.node_multiple} nodes"] if spec.node_multiple > 1 else []
     demands += [f"whole segments of {spec.segment_size} nodes from one domain"] if spec.segment_size else []
     demands += ["the same role at each rank"] if job.lineup.places else []
@@ -184,7 +187,7 @@ def lack(job: Job) -> About | None:
     (NO_SEGMENT). None: it only has too few nodes."""
     if job.lineup.awaits_options:
         return About.LACKS_PART
-    if not job.lineup.places and not job.node_counts and job.counts.usable > usable(job):
+    if not job.lineup.places and not job.round_sizes and job.counts.usable > usable(job):
         return About.NO_SEGMENT
     return About.LACKS_PART if _missing_parts(job) else None
 
@@ -201,6 +204,6 @@ def _left_over(job: Job) -> str:
     """Return a text that begins with "; " about usable nodes that cannot get a seat, because they fill no segment or
     would change the global batch. Empty: there are none."""
     rest = job.counts.usable - usable(job)
-    if rest and job.node_counts:
+    if rest and job.round_sizes:
         return f"; further nodes do not count, because {explain(job) or 'the trainer must keep its global batch'}"
     return f"; {rest} more fill no segment of {job.spec.segment_size} nodes from one domain" if rest else ""

@@ -13,6 +13,7 @@ from rendezvousd.common.checkpoints import Checkpoint, Checkpoints
 from rendezvousd.common.vitals import Alert
 from rendezvousd.core.failures.streak import Streak
 from rendezvousd.core.job import Job
+from rendezvousd.core.scaling.state import Stretch
 
 ODD_MAX = 64  # nodes whose differences are kept
 _FOLLOWED = frozenset(name for name, kind in KINDS.items() if kind.of_leader)
@@ -30,6 +31,7 @@ class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     odd: tuple[tuple[str, str], ...] = ()
     streak: Streak | None = None  # only what explains an ended job. The nodes of a live one return all of it
     checkpoint: Checkpoint | None = None  # the newest one, for the same purpose
+    stretches: tuple[Stretch, ...] = ()
 
 
 def findings_of(job: Job) -> Findings:
@@ -44,6 +46,7 @@ def findings_of(job: Job) -> Findings:
         alerts=job.diagnosis.alerts,
         over=tuple(sorted(job.diagnosis.over)),
         checkpoint=job.scaling.checkpoints.newest,
+        stretches=job.scaling.sizes.stretches,
         odd=tuple(islice(job.diagnosis.odd.items(), ODD_MAX)),
         streak=None
         if job.ending is None
@@ -69,6 +72,7 @@ def with_findings(job: Job, findings: Findings) -> Job:
         job,
         status=status,
         diagnosis=vitals,
+        scaling=replace(job.scaling, sizes=replace(job.scaling.sizes, stretches=findings.stretches)),
         failures=replace(job.failures, streak=streak),
         rescue=replace(job.rescue, rescue_from=findings.rescue_from),
     )

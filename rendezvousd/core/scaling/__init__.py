@@ -6,6 +6,7 @@ saves.py             lets a change wait for the script's next checkpoint
 drains.py            stops all workers at the same step, as for a drain
 same_training.py     in which rounds the workers follow unchanged trainers
 global_batch.py      the sizes at which a trainer keeps its global batch
+sizes.py             the sizes at which the job has trained, and a growth that has failed
 operator_options.py  the options that an operator may change
 decisions.py         keeps the operators' decisions on the nodes, for the next daemon
 state.py             `Job.scaling`

@@ -7,6 +7,7 @@ import math
 from msgspec.structs import replace
 
 from rendezvousd.core.job import Job
+from rendezvousd.core.membership.job_spec import divisors
 from rendezvousd.core.round import Round
 
 
@@ -36,9 +37,6 @@ def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> t
     slots, options = round_.master.slots, job.agreed
     if round_.world_size != slots * len(round_.seats) or divisor_of % slots:
         return ()
-    most = divisor_of // slots
-    divisors = {it for low in range(1, math.isqrt(most) + 1) if not most % low for it in (low, most // low)}
-    counts = sorted(
-        it for it in divisors - job.scaling.refused_counts if not it % options.unit and not it * slots % multiple_of
-    )
+    candidates = divisors(math.gcd(divisor_of // slots, options.dividend), options.unit)
+    counts = [it for it in candidates if it not in job.scaling.refused_counts and not it * slots % multiple_of]
     return tuple(counts) if any(options.min_nodes <= it <= options.max_nodes for it in counts) else ()

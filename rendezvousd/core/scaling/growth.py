@@ -96,7 +96,7 @@ def joining(job: Job) -> int:
     """Return by how many nodes the running round would grow if it were formed again now. Waiting nodes that do not fit
     its node multiple, segments or roles do not count."""
     assert job.running is not None
-    if job.node_counts or job.lineup.places:
+    if job.round_sizes or job.lineup.places:
         return max(0, shape.fit(job, min(job.spec.wanted_nodes, shape.seatable(job))) - len(job.running.seats))
     if job.spec.unit == 1 or not job.counts.newcomers_ready:
         return job.counts.newcomers_ready

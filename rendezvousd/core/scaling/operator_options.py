@@ -42,7 +42,7 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
         )
     if event.same_training is not None:
         job = decisions.note_same_training(job, is_on=event.same_training)
-    job = decisions.note_options(replace(job, spec=spec, submitted=submitted))
+    job = decisions.note_options(replace(job, spec=spec, submitted=submitted, nodes_max=0))
     if job.running is None or not has_surplus(job):
         return give_up_surplus(job, now)
     if job.running.stop is not None and spec.scale_grace_s > 0:  # this grace may end sooner

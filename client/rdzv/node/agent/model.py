@@ -184,6 +184,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     state_is_held: bool = False  # a worker waits for the next round with the whole state
     reached: tuple[int, int] | None = None  # the last round that has made steps, and its last step
     went_back: str = ""  # to print
+    sizes: str = ""  # for the last line
     rescue: RescuePlan | None = None  # the last one
     can_rescue: bool = False  # the daemon will name a writer
     lacks_nodes: bool = False  # too few stay for a round that could resume

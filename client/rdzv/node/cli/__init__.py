@@ -9,6 +9,7 @@ arguments.py          finds the options and the script in the command line
 other_launchers.py    what to write in place of another launcher's option
 options.py            Options: all options of rdzvrun, parsed and checked
 node_options.py       NodeOptions: the part of them that both launchers have
+divided.py            the macro `${16/world_size}`
 services.py           the options of services, and the macros in their arguments
 rescue_places.py      the folders and buckets of --rescue-dir and --rescue-from
 rendezvous.py         where the nodes meet

@@ -43,6 +43,7 @@ class NodeOptions:
     max_nodes: int = 1
     node_multiple: int = 1
     segment_size: int = 0  # 0: no segments
+    dividend: int = 0  # see divided.py
     nproc_per_node: int = 1
     max_restarts: int = 0
     role: str = ""

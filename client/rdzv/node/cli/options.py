@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import Any, Literal
 
 from rdzv.node.agent.diagnosis.hang_limits import HangLimits
 from rdzv.node.agent.failures import hardware
-from rdzv.node.cli import services
+from rdzv.node.cli import divided, services
 from rdzv.node.cli.arguments import CommandLine, GivenText, UsageError, read
 from rdzv.node.cli.chaos import Chaos
 from rdzv.node.cli.command import EntryPoint, working_directory
@@ -181,7 +182,19 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
     options = _with_lineage(options, entry, environ) if options.rescue else options
     # Last, because it may take seconds, and a typo should be reported at once.
     options = replace(options, nproc_per_node=_nproc(line, environ, virtual=options.virtual_local_rank))
+    options = _with_dividend(options)
     return _bound(options, line.given["numa_binding"], environ) if numa else options
+
+
+def _with_dividend(options: Options) -> Options:
+    """Return the options with what `${N/world_size}` demands of the job's size. Raises UsageError."""
+    if options.service:
+        return options
+    sizes = range(options.min_nodes, options.max_nodes + 1, math.lcm(options.node_multiple, options.segment_size or 1))
+    dividend = divided.dividend_of_nodes(options.training_script_args, options.nproc_per_node, sizes)
+    if dividend and options.recovery == "inprocess":
+        raise UsageError("with --recovery=inprocess, workers keep their arguments; use world.size, not ${N/world_size}")
+    return replace(options, dividend=dividend)
 
 
 def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:

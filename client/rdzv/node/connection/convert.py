@@ -136,6 +136,7 @@ def identity(options: NodeOptions, node_uid: str) -> LauncherIdentity:
         topology=options.topology,
         node_multiple=options.node_multiple,
         segment_size=options.segment_size,
+        dividend=options.dividend,
         stop_grace_ms=round(options.shutdown_timeout_s * 1000),
         on_daemon_loss=DAEMON_LOSS_NUMBERS[OnDaemonLoss(options.on_daemon_loss)],
         grow=GROW_NUMBERS[Grow(conf.grow)],
@@ -176,7 +177,10 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
 
     Add only a new option. With a released one, launchers would be refused by daemons that have served them.
     """
-    found = {"--resume-args": bool(options.resume_args) and options.max_nodes > 1}
+    found = {
+        "--resume-args": bool(options.resume_args) and options.max_nodes > 1,
+        "${N/world_size}": options.dividend > 0 and options.min_nodes < options.max_nodes,
+    }
     return [name for name, used in found.items() if used]
 
 
@@ -352,6 +356,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         state_is_held=work.state_is_held,
         reached=reached,
         went_back=work.went_back,
+        sizes=work.sizes,
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         lacks_nodes=work.lacks_nodes,

@@ -14,7 +14,7 @@ from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SO
 from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
-from rdzv.node.cli import services
+from rdzv.node.cli import divided, services
 from rdzv.node.cli.confines import cpu_count
 from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
@@ -107,8 +107,10 @@ def worker_argv(
     options: Options, environ: Mapping[str, str], local_rank: int, seat: Assignment | None = None
 ) -> tuple[str, ...]:
     """Return the command of worker `local_rank`, program first. ${local_rank} is replaced in the script's arguments,
-    and so are the macros for the services of `seat`. Raises ValueError for a macro without a value."""
+    and so are the macros for the size and the services of `seat`. Raises ValueError for a macro without a value."""
     args = tuple(_with_local_rank(arg, local_rank) for arg in options.training_script_args)
+    if seat is not None and not seat.service:
+        args = tuple(divided.expand(arg, seat.world_size) for arg in args)
     if seat is not None and seat.services:
         args = with_service_macros(args, seat)
     if options.no_python:

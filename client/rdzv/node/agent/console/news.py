@@ -107,6 +107,8 @@ def last_line(agent: Agent, exit_: Exit) -> Exit:
         exit_ = replace(exit_, text="; ".join((exit_.text, *checkpoints.explanations(agent))))
     if exit_.is_outcome and (foreign := checkpoints.foreign_result(agent)):
         exit_ = replace(exit_, text=f"{exit_.text}; {foreign}")
+    if exit_.is_outcome and agent.desired_state is not None and (sizes := agent.desired_state.work.sizes):
+        exit_ = replace(exit_, text=f"{exit_.text}; {sizes}")
     if exit_.is_outcome and agent.printed.mixed_jobs:
         exit_ = replace(exit_, text=f"{exit_.text}; warning: {agent.printed.mixed_jobs}")
     group = agent.worker_group

@@ -18,6 +18,7 @@ from rendezvousd.common.alert_kinds import (
     LOST_ROWS,
     LOST_STEPS,
     NEW_FOLDER,
+    NO_STEP_AFTER_GROWTH,
     RESUME_DIFFERS,
     SILENCE_OVER,
     STALL_OVER,
@@ -94,7 +95,7 @@ def reservation(agent: Agent) -> str:
     found = (
         it
         for it in agent.diagnosis.alerts_printed
-        if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last)
+        if it.kind in (RESUME_DIFFERS, NO_STEP_AFTER_GROWTH) or (it.kind, it.round) == (WEIGHTS, last)
     )
     folders = [it for it in agent.diagnosis.alerts_printed if it.kind == NEW_FOLDER]
     logs = [it for it in agent.diagnosis.alerts_printed if it.kind == LOST_ROWS]
