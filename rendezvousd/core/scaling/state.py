@@ -58,11 +58,11 @@ class Stretch(Struct, frozen=True):
 class Sizes(Struct, frozen=True, kw_only=True):
     """What a job remembers of its sizes. See sizes.py."""
 
-    round: Transient[int] = 0  # the last one that was noted
-    excused_round: Transient[int] = 0  # the last one whose failure the growth may explain
-    stretches: InHistory[tuple[Stretch, ...]] = ()
-    trained_nodes: Transient[int] = 0  # of the last round that has made steps
-    growth_error: Transient[int] = 0  # of the last round, if it has failed before its first step since a growth
+    round: int = 0  # the last one that was noted
+    excused_round: int = 0  # the last one whose failure the growth may explain
+    stretches: tuple[Stretch, ...] = ()
+    trained_nodes: int = 0  # of the last round that has made steps
+    growth_error: int = 0  # of the last round, if it has failed before its first step since a growth
 
 
 class JobScaling(Struct, frozen=True, kw_only=True):
@@ -76,6 +76,6 @@ class JobScaling(Struct, frozen=True, kw_only=True):
     save_answers: OnNodes[SaveAnswers] = SaveAnswers()
     savers: OnNodes[Map[str, str]] = Map()  # the uid of each node whose save moves, with that of its round
     refused_counts: Transient[frozenset[int]] = frozenset()  # of nodes, at which workers have refused to train
-    sizes: Sizes = Sizes()
+    sizes: InHistory[Sizes] = Sizes()  # the history has its stretches
     decisions: OnNodes[Decisions] = Decisions()  # see decisions.py
     has_learned_options: Transient[bool] = False  # a node has returned those of an operator

@@ -24,7 +24,7 @@ from tests.support.job_sim import JobSim, failure, job_spec
 JOB = Job(run_id="run", uid="job", seed="", spec=job_spec("512"), began_at=0.0)
 PASS_ON = """
 import sys
-from rendezvousd.core.memo import from_memo, to_memo
+from rendezvousd.core.persistence.memo import from_memo, to_memo
 kept = from_memo(sys.stdin.buffer.read())
 sys.stdout.buffer.write(to_memo(kept.streak, kept.ledger))
 """

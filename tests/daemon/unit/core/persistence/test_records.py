@@ -172,6 +172,7 @@ JOBS = every(
     started_nodes=st.just(0),
     expected_nodes=st.just(0),
     node_counts=st.just(()),
+    nodes_max=st.just(0),
     retry_at=st.none(),
     ending=st.none() | every(Ending, cause=st.none() | CAUSES),
     recovering=st.none() | every(Recovery, reports=st.just(Map())),
