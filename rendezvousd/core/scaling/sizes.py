@@ -88,8 +88,8 @@ def _joined(stretches: tuple[Stretch, ...], new: Stretch) -> tuple[Stretch, ...]
 
 def _is_larger(job: Job, round_: Round) -> bool:
     """Return whether the round has more nodes than the last one that has trained, and the job may have that size again.
-    `--rescue` has its own rules for a resume that fails."""
-    if not job.spec.min_nodes <= job.scaling.sizes.trained_nodes < len(round_.seats):
+    `--rescue` has its own rules for a resume that fails, and `same_training=0` turns ours off."""
+    if not round_.same_training or not job.spec.min_nodes <= job.scaling.sizes.trained_nodes < len(round_.seats):
         return False
     return not any(job.nodes[seat.uid].rescue_wire for seat in round_.seats if seat.uid in job.nodes)
 

@@ -19,10 +19,10 @@ from tests.support.work import work_with
 MISSING = "FileNotFoundError: shard"
 
 
-def reach(sim, **recap):
+def reach(sim, follows_trainers=True, **recap):
     """Let all nodes report this recap for the running round."""
     for node in sim.nodes:
-        node.work = work_with(recap=Recap(outage_timeout_s=0, **recap), answers=True)
+        node.work = work_with(recap=Recap(outage_timeout_s=0, **recap), answers=True, follows_trainers=follows_trainers)
 
 
 def grown(max_restarts=3, **recap):
@@ -31,7 +31,9 @@ def grown(max_restarts=3, **recap):
     sim.run("a", "b")
     reach(sim, **recap or {"counted_step": 40})
     sim.exchange()
-    sim.join("c")
+    sim.start("c")
+    reach(sim, **recap or {"counted_step": 40})
+    sim.exchange()
     sim.wait(10)
     sim.exchange()
     assert sim.roster() == ["a", "b", "c"]
@@ -96,10 +98,11 @@ def test_a_new_node_that_fails_alone_limits_no_size():
     assert (sim.job.nodes_max, "failed-growth" in alerts(sim)) == (0, False)
 
 
-def test_a_job_without_steps_is_charged_as_usual():
-    sim = grown(ran_s=0.0)
-    fail(sim)
-    fail(sim)
+@pytest.mark.parametrize("before", [{"ran_s": 0.0}, {"counted_step": 40, "follows_trainers": False}])
+def test_a_job_without_steps_or_with_older_nodes_is_charged_as_usual(before):
+    sim = grown(**before)
+    for _ in range(2):
+        fail(sim, follows_trainers=before.get("follows_trainers", True))
     assert (sim.roster(), sim.job.watermark.restarts_used) == (["a", "b", "c"], 2)
 
 
