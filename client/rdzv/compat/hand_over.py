@@ -50,3 +50,8 @@ def of_this_work() -> tuple[object, Any]:
     with contextlib.suppress(TypeError):
         return work, _stamps.get(work)
     return work, None
+
+
+def function_of(thread: threading.Thread) -> object:
+    """Return the function that a thread is about to run, or else its class."""
+    return vars(thread).get("_target") or type(thread)

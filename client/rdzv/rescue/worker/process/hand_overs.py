@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from rdzv.compat import hand_over
 from rdzv.rescue.worker.process import openers
 from rdzv.rescue.worker.process.later_files import LaterFiles
 from rdzv.rescue.worker.torch_hooks import TorchHooks
@@ -59,7 +60,7 @@ class HandOvers:
     def _before_start(self, thread: threading.Thread) -> None:
         if not openers.may_hand_over():
             return
-        task, stock = self._hand_over(vars(thread).get("_target") or type(thread)), thread.run
+        task, stock = self._hand_over(hand_over.function_of(thread)), thread.run
 
         def run() -> None:
             vars(thread).pop("run")
