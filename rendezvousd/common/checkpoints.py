@@ -151,6 +151,7 @@ class Unsaved(Struct, frozen=True, kw_only=True):
     cannot_wait: bool = False  # for a drain: the script handles SIGTERM, or the node is about to be killed
     stop_s: int = 0  # --shutdown-timeout
     notice_s: int = 0  # until its host is taken away; 0: it has no such notice
+    begins_again: bool = False  # its trainer has neither resumed nor saved
 
 
 def comes_too_late(interval_s: float | None, unsaved_s: float, wait_s: float) -> bool:

@@ -16,6 +16,7 @@ class About(enum.Enum):
     OUTAGE = "outage"
     ALONE = "alone"  # one node waits for others
     NO_SEGMENT = "no-segment"  # nodes have joined that fill no segment
+    KEEPS_BATCH = "keeps-batch"  # the nodes that are left would change the training
     LACKS_PART = "lacks-part"  # a role or a service is missing
     NO_ROOM = "no-room"  # this node is a spare of a running round
     BEHIND_JOB = "behind-job"  # this node waits until the nodes of another job with its run id are gone

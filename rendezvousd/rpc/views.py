@@ -271,6 +271,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
     if round_ is not None and job.counts.newcomers_ready and growth.growth_due_at(job) is None:
         view.spares_explain = explain_spare(job, now)
         view.growth_needs = growth_needs(job)
+        view.is_largest = shape.fit(job, job.spec.wanted_nodes) <= len(round_.seats)
     view.kept_out.extend(engine.kept_out(job))
     view.cordoned_hosts.update(engine.cordons.of(job.run_id, now))
     for (activity, kind), seconds in spent.items():

@@ -1529,6 +1529,7 @@ class Unsaved(google.protobuf.message.Message):
     CANNOT_WAIT_FIELD_NUMBER: builtins.int
     STOP_S_FIELD_NUMBER: builtins.int
     NOTICE_S_FIELD_NUMBER: builtins.int
+    BEGINS_AGAIN_FIELD_NUMBER: builtins.int
     steps: builtins.int
     seconds: builtins.int
     """since the last checkpoint of this node, or since the first step of its round"""
@@ -1541,6 +1542,8 @@ class Unsaved(google.protobuf.message.Message):
     """--shutdown-timeout"""
     notice_s: builtins.int
     """until its host is taken away; 0: it has no such notice"""
+    begins_again: builtins.bool
+    """its trainer has neither resumed nor saved, so a larger round may choose another batch"""
     def __init__(
         self,
         *,
@@ -1551,8 +1554,9 @@ class Unsaved(google.protobuf.message.Message):
         cannot_wait: builtins.bool = ...,
         stop_s: builtins.int = ...,
         notice_s: builtins.int = ...,
+        begins_again: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cannot_wait", b"cannot_wait", "is_saved", b"is_saved", "is_saving", b"is_saving", "notice_s", b"notice_s", "seconds", b"seconds", "steps", b"steps", "stop_s", b"stop_s"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["begins_again", b"begins_again", "cannot_wait", b"cannot_wait", "is_saved", b"is_saved", "is_saving", b"is_saving", "notice_s", b"notice_s", "seconds", b"seconds", "steps", b"steps", "stop_s", b"stop_s"]) -> None: ...
 
 global___Unsaved = Unsaved
 
@@ -3048,7 +3052,7 @@ class DesiredState(google.protobuf.message.Message):
     """one line for people: why the job is in its state and what it waits for"""
     explain_kind: builtins.str
     """What `explain` is about: "routine", "all-lost", "outage", "alone", "no-segment", "lacks-part", "no-room",
-    "behind-job", "own-unfit" or "other". Take an unknown value for "other". Empty only beside `removed`.
+    "behind-job", "own-unfit", "keeps-batch" or "other". Take an unknown value for "other". Empty only beside `removed`.
     """
     explain_cause_at: builtins.int
     """the character at which `explain` begins to repeat `break_cause`; 0: nowhere"""
@@ -5076,6 +5080,7 @@ class JobView(google.protobuf.message.Message):
     SERVICE_COUNT_FIELD_NUMBER: builtins.int
     EXPLAIN_KIND_FIELD_NUMBER: builtins.int
     GROWTH_NEEDS_FIELD_NUMBER: builtins.int
+    IS_LARGEST_FIELD_NUMBER: builtins.int
     COMMANDS_FIELD_NUMBER: builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
     RECURRING_ERROR_FIELD_NUMBER: builtins.int
@@ -5133,6 +5138,8 @@ class JobView(google.protobuf.message.Message):
     """as in DesiredState, "health-checks", "awaits-service" and "other-user" """
     growth_needs: builtins.str
     """for people: what spares lack to join the round; empty: nothing"""
+    is_largest: builtins.bool
+    """with `growth_needs`: no further node would enlarge the round"""
     ended_unix_ms: builtins.int
     """0: it has not ended"""
     recurring_error: builtins.str
@@ -5248,6 +5255,7 @@ class JobView(google.protobuf.message.Message):
         service_count: builtins.int = ...,
         explain_kind: builtins.str = ...,
         growth_needs: builtins.str = ...,
+        is_largest: builtins.bool = ...,
         commands: collections.abc.Iterable[global___Command] | None = ...,
         ended_unix_ms: builtins.int = ...,
         recurring_error: builtins.str = ...,
@@ -5259,7 +5267,7 @@ class JobView(google.protobuf.message.Message):
         script: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "alert_is_standing", b"alert_is_standing", "break_cause", b"break_cause", "checkpoint", b"checkpoint", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "script", b"script", "service_count", b"service_count", "sizes", b"sizes", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_alert_is_standing", b"_alert_is_standing", "advice", b"advice", "age_ms", b"age_ms", "alert_is_standing", b"alert_is_standing", "alerts", b"alerts", "awaits_save", b"awaits_save", "break_cause", b"break_cause", "busy", b"busy", "busy_node", b"busy_node", "checkpoint", b"checkpoint", "checkpoint_age_ms", b"checkpoint_age_ms", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_detail_at", b"explain_detail_at", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "is_largest", b"is_largest", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "script", b"script", "service_count", b"service_count", "sizes", b"sizes", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "tried_cause", b"tried_cause", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_alert_is_standing", b"_alert_is_standing"]) -> typing.Literal["alert_is_standing"] | None: ...
 
 global___JobView = JobView

@@ -1,4 +1,4 @@
-"""The public callbacks for trainers. Each needs its framework, and works without `--rescue`.
+"""The callbacks and hooks for trainers. Each needs its framework, and works without `--rescue`.
 
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
@@ -7,6 +7,8 @@ In both, batch.py keeps the global batch, default.py has the parts for a trainer
 lists the names of the framework that we replace or read.
 
 hooks.py          follows unchanged trainers
+keeper.py         keeps the training of such a trainer, or else the size of its job
+training.py       decides whether it continues its checkpoint at another size
 private_names.py  checks such names, and replaces only those that are listed
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size

@@ -7,7 +7,7 @@ refused, and the daemon avoids such sizes (Global batch).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -136,10 +136,20 @@ def _unit(batch: Batch) -> str:
     return "samples" if batch.per_worker else "micro-batches"
 
 
+def describe_sizes(batch: Batch, counts: Sequence[int], fixed: Fixed) -> str:
+    """Return a line with the global batch, and with the numbers of nodes that can keep it."""
+    line = f"rdzv: the global batch of this training is {batch.size} {_unit(batch)}"
+    if not counts:  # its nodes have different numbers of workers
+        return line
+    nodes = " or ".join(filter(None, (", ".join(map(str, counts[:-1])), str(counts[-1]))))
+    why = fixed.workers or fixed.micro_batch or fixed.accumulation
+    return f"{line}, which it can keep on {nodes} node{'s' * (counts[-1] > 1)}{why and f', because {why}'}"
+
+
 def describe_unknown(checkpoint: object, now: Batch) -> str:
     """Return a warning about a checkpoint that has a step, but not the batch of its steps."""
     return (
-        f"rdzv: {checkpoint} was written without RendezvousCallback, so its global batch is unknown. The training "
+        f"rdzv: {checkpoint} has no record of its global batch. The training "
         f"continues with {now.size} {_unit(now)} (workers: {now.workers}). If it had another number of workers, it now "
         "skips or repeats samples. To avoid this, resume from this checkpoint with that number until the next save"
     )

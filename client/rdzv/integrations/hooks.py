@@ -5,35 +5,70 @@ the workers' Python may lack our dependencies. They report no progress and open 
 for hangs. A trainer that has the public callback is left to it.
 
 Each framework has `following` in its default.py, a context manager that lasts for one call. Its parts attach there.
+Loops on Accelerate and torchtitan cannot continue at another size, so their jobs keep the size.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from rdzv.compat.swallowed import log_swallowed
+from rdzv.integrations import keeper
 from rdzv.integrations.global_batch import WorldSizeError
 from rdzv.page.counting import import_for_hook
+from rdzv.page.layout import Word
+
+_trainers: list[str] = []  # the frameworks of the calls that run
 
 
 def _follow(framework: str, is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
     """Call the trainer's method `stock` inside of `following`. An error in our set-up leaves the stock trainer."""
     with ExitStack() as stack:
+        _trainers.append(framework)
+        stack.callback(_trainers.pop)
         try:
             module = import_for_hook(f"rdzv.integrations.{framework}.default")
             call = stack.enter_context(module.following(stock, args, named, is_elastic=is_elastic))
         except WorldSizeError:
             raise
-        except Exception:  # noqa: BLE001  the script must not fail because of us
+        except Exception as error:  # noqa: BLE001  the script must not fail because of us
             log_swallowed()
+            keeper.hold_size(keeper.cannot_follow(error), is_elastic=is_elastic)
             call = stock
         return call(*args, **named)
+
+
+def _prepare(is_elastic: bool, stock: Callable[..., Any], accelerator: Any, /, *args: Any, **named: Any) -> Any:
+    """Stands for `Accelerator.prepare`. A loop that saves within an epoch finds its place by its number of batches."""
+    state = getattr(accelerator, "gradient_state", None)
+    keeps_batch = getattr(accelerator, "split_batches", False) or keeper.read(Word.HAS_QUOTIENT)
+
+    def is_within_epoch() -> bool:
+        if _trainers or "rdzv.api.samples.sampler" in sys.modules:
+            return False
+        return any(not getattr(loader, "end_of_dataloader", True) for loader in state.dataloader_references)
+
+    if state is not None and not keeps_batch and not _trainers:
+        why = "its loop on Accelerate saves within an epoch, and would resume at another place in its data"
+        keeper.hold_size(why, is_elastic=is_elastic, applies=is_within_epoch)
+    return stock(accelerator, *args, **named)
+
+
+def _load_titan(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    """Stands for the method with which torchtitan looks for a checkpoint, before its first step."""
+    keeper.hold_size("the data loader of torchtitan resumes only at its own size", is_elastic=is_elastic)
+    return stock(*args, **named)
 
 
 train = partial(_follow, "transformers", False)
 train_elastic = partial(_follow, "transformers", True)
 fit = partial(_follow, "lightning", False)
 fit_elastic = partial(_follow, "lightning", True)
+prepare = partial(_prepare, False)
+prepare_elastic = partial(_prepare, True)
+load_titan = partial(_load_titan, False)
+load_titan_elastic = partial(_load_titan, True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -29,12 +29,8 @@ class PrivateNames:
         that has all names and is not tested gets a line on the console."""
         from rdzv.rescue.worker.launcher_link import name_untested  # the callbacks do not need that package
 
-        for path in (*self.replaced, *self.read):
-            first, *parts = path.split(".")
-            found = roots.get(first)
-            for part in parts if first in roots else ():
-                if (found := getattr(found, part, _MISSING)) is _MISSING:
-                    return f"{title} {version} has no {path}"
+        if path := missing((*self.replaced, *self.read), roots):
+            return f"{title} {version} has no {path}"
         if not _numbers(self.tested[0]) <= _numbers(version) <= _numbers(self.tested[1]):
             name_untested(f"{title} {version}")
         return ""
@@ -47,6 +43,17 @@ class PrivateNames:
     def wrap(self, stack: ExitStack, target: Any, name: str, method: Callable[..., Any]) -> None:
         """The same for a method. `method` gets the present one as its first argument."""
         self.replace(stack, target, name, partial(method, getattr(target, name)))
+
+
+def missing(paths: Iterable[str], roots: Mapping[str, Any]) -> str:
+    """Return the first path below one of these roots that does not exist. Empty: all do."""
+    for path in paths:
+        first, *parts = path.split(".")
+        found = roots.get(first)
+        for part in parts if first in roots else ():
+            if (found := getattr(found, part, _MISSING)) is _MISSING:
+                return path
+    return ""
 
 
 def _numbers(version: str) -> tuple[int, ...]:

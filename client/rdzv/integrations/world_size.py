@@ -7,6 +7,9 @@ from collections.abc import Callable
 from rdzv.api.reporting import note_world_sizes, refuse_world_size
 from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, kept, world_sizes
 
+# The form of `keep`. An unchanged trainer has other rules, in keeper.py.
+Choose = Callable[[Batch | None, Batch, Fixed, Callable[[Batch], int] | None, int], Batch]
+
 
 def keep(
     before: Batch | None, now: Batch, fixed: Fixed, steps_with: Callable[[Batch], int] | None, replica: int

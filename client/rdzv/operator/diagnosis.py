@@ -287,6 +287,14 @@ def _no_segment(facts: Facts) -> Diagnosis | None:
     return Diagnosis(topic=Heading.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
+def _keeps_batch(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if job.waits_for != "nodes" or job.explain_kind != About.KEEPS_BATCH.value:
+        return None
+    todo = "Start more nodes, so that the training stays the same."
+    return Diagnosis(topic=Heading.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
+
+
 def _lacks_part(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "nodes" or job.explain_kind != About.LACKS_PART.value:
@@ -377,7 +385,8 @@ def _running(facts: Facts) -> Diagnosis:
         text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
         return Diagnosis(topic=Heading.TOO_FEW, text=text, todo=_lower_minimum(facts))
     if why := job.growth_needs:
-        return Diagnosis(topic=Heading.SPARE, text=f"{text} Spares wait, because {why}.", todo="Start more nodes.")
+        todo = "The job can use no more nodes. A spare replaces a lost one." if job.is_largest else "Start more nodes."
+        return Diagnosis(topic=Heading.SPARE, text=f"{text} Spares wait, because {why}.", todo=todo)
     if job.spares_explain:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)
         why = "the round is full" if full else "this round lets in no more nodes"
@@ -435,6 +444,7 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _stopping,
     _unfit,
     _no_segment,
+    _keeps_batch,
     _lacks_part,
     _too_few,
     _other_waits,

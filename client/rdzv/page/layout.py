@@ -128,6 +128,8 @@ class Word(enum.IntEnum):
     OPTIMIZERS = 160  # the first of OPTIMIZERS_MAX groups of OptimizerWord
     # See rdzv.integrations.hooks.
     ELASTIC_NODES = 192  # from the launcher: the greatest size of the job; 0: its size is fixed
+    BEGINS_AGAIN = 206  # 1: its trainer has neither resumed nor saved, so it can begin again with another batch
+    HAS_QUOTIENT = 207  # 1 from the launcher: the script's arguments have ${N/world_size}
 
 
 class OptimizerWord(enum.IntEnum):
@@ -167,6 +169,8 @@ class Sigterm(enum.IntEnum):
 # Texts begin with their length in bytes, as a word. They may be torn.
 PHASE_NAME = 1024
 PHASE_NAME_BYTES = 120
+NOTE = 1664  # the launcher carries it to the next round; see rdzv.integrations.keeper
+NOTE_BYTES = 376
 FACTS = 2048  # lines of "name=value"
 FACTS_BYTES = 1016
 # The index at which a second set of words begins. It has only the times and the tally of rdzv.page.counting.

@@ -25,6 +25,10 @@ class Page:
         self.words = memoryview(self._map).cast("q")
         self.path = path
 
+    def text(self, offset: int, limit: int) -> str:
+        length = min(max(0, self.words[offset // 8]), limit)
+        return self._map[offset + 8 : offset + 8 + length].decode(errors="replace")
+
     def write_text(self, offset: int, text: str, limit: int) -> None:
         """Write a text, cut to `limit` bytes."""
         data = text.encode(errors="replace")[:limit]

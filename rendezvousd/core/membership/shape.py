@@ -5,6 +5,7 @@ Sizes count only the nodes that train. A round also needs the parts of the job's
 
 from __future__ import annotations
 
+import shlex
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
@@ -160,10 +161,10 @@ def _part(node: Node | None) -> tuple[str, bool] | None:
 def explain(job: Job) -> str:
     """Return the job's constraint on the size of a round for people, such as "a round needs a multiple of 4 nodes".
     Empty: it has none."""
-    spec = job.spec
+    spec, most = job.spec, max(job.spec.max_nodes, job.agreed.max_nodes)
     if job.nodes_max:
         return f"the script has failed on more than {job.nodes_max} {'node' if job.nodes_max == 1 else 'nodes'}"
-    if counts := [str(it) for it in job.round_sizes if spec.min_nodes <= it <= job.agreed.max_nodes]:
+    if counts := [str(it) for it in job.round_sizes if spec.min_nodes <= it <= most]:
         sizes = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
         keeper = "trainer" if job.node_counts else "script"
         return f"the {keeper} can keep its global batch only with {sizes} {'node' if counts == ['1'] else 'nodes'}"
@@ -184,9 +185,11 @@ def missing(job: Job) -> str:
 
 def lack(job: Job) -> About | None:
     """Return whether a job that cannot form a round lacks a service or role (LACKS_PART), or a whole segment
-    (NO_SEGMENT). None: it only has too few nodes."""
+    (NO_SEGMENT), or a size for its trainer (KEEPS_BATCH). None: it only has too few nodes."""
     if job.lineup.awaits_options:
         return About.LACKS_PART
+    if job.node_counts and job.counts.usable >= least(job) > usable(job):
+        return About.KEEPS_BATCH
     if not job.lineup.places and not job.round_sizes and job.counts.usable > usable(job):
         return About.NO_SEGMENT
     return About.LACKS_PART if _missing_parts(job) else None
@@ -205,5 +208,16 @@ def _left_over(job: Job) -> str:
     would change the global batch. Empty: there are none."""
     rest = job.counts.usable - usable(job)
     if rest and job.round_sizes:
-        return f"; further nodes do not count, because {explain(job) or 'the trainer must keep its global batch'}"
+        why = explain(job) or "the trainer must keep its global batch"
+        return f"; further nodes do not count, because {why}{_way_to_shrink(job)}"
     return f"; {rest} more fill no segment of {job.spec.segment_size} nodes from one domain" if rest else ""
+
+
+def _way_to_shrink(job: Job) -> str:
+    """Return a text that begins with "; " about the option that lets the remaining nodes train. Empty: none."""
+    if not job.node_counts or job.round is None or not job.round.same_training or job.counts.usable < least(job):
+        return ""
+    return (
+        f"; `rdzvctl set {shlex.quote(job.run_id)} same_training=0` lets it go on now, "
+        "with another batch that may skip or repeat samples"
+    )

@@ -24,6 +24,7 @@ from rendezvousd.core.work import Work
 # The limits of a wait for the first save. Most scripts that save at all have done so by the upper one.
 FIRST_WAIT_MIN_S = 120.0
 FIRST_WAIT_MAX_S = 900.0
+YOUNG_S = 600.0  # of a training that begins again for a further node
 _FAULTS = (CauseKind.WORKER_FAILED, CauseKind.WORKER_HUNG, CauseKind.NODE_LOST, CauseKind.NETWORK)
 
 
@@ -64,6 +65,7 @@ def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: f
         saving=mark(answers.saving, answer.is_saving),
         saved=mark(answers.saved, answer.is_saved),
         hurried=mark(answers.hurried, answer.cannot_wait),
+        beginning=mark(answers.beginning, answer.begins_again),
         since_at=answers.since_at if unsaved is None else max(answers.since_at, now - answer.seconds),
         stop_s=max(answers.stop_s, answer.stop_s),
         notice_at=min(answers.notice_at, now + (answer.notice_s or math.inf)),
@@ -105,6 +107,20 @@ def _at_stake(job: Job) -> SaveAnswers | None:
     return None if is_saved(job) else answers
 
 
+def begins_again(job: Job) -> bool:
+    """Return whether the pending growth discards the training, in place of a save.
+
+    Rule "Young training": Until its trainer has saved, and for at most ten minutes, a job grows at once.
+    Why: The first checkpoint fixes the global batch, so a node that is a little late would halve it for ever.
+    Checked in tests/daemon/unit/core/scaling/test_saves.py.
+    """
+    answers, change = _at_stake(job), job.scaling.change
+    if answers is None or change is None or not change.grows or answers.saving:
+        return False
+    trained_s = job.failures.streak.trained_s + change.asked_at - answers.since_at
+    return len(answers.beginning) == len(answers.answering) and trained_s < YOUNG_S
+
+
 def growth_until_at(job: Job) -> float | None:
     """Return until when a growth of the running round waits for the script's next checkpoint. None: it does not wait.
 
@@ -121,6 +137,8 @@ def growth_until_at(job: Job) -> float | None:
     if answers is None or change is None or round_ is None or job.waiting_at is None or not change.grows:
         return None
     if job.spec.grow is Grow.NOW or job.spec.scale_grace_s:  # the stop has the grace of `rdzvctl scale`
+        return None
+    if begins_again(job):
         return None
     if (newest := job.scaling.checkpoints.newest) is None:
         return job.waiting_at + _blind_wait_s(job.failures.streak.trained_s + job.waiting_at - answers.since_at)

@@ -42,6 +42,7 @@ class SaveAnswers(Struct, frozen=True, kw_only=True):
     saving: Map[str, None] = Map()
     saved: Map[str, None] = Map()
     hurried: Map[str, None] = Map()  # they cannot wait
+    beginning: Map[str, None] = Map()  # their trainers have neither resumed nor saved
     since_at: float = -math.inf  # no training after this instant is saved
     stop_s: float = 0.0  # the longest --shutdown-timeout
     notice_at: float = math.inf  # when the first host is taken away

@@ -50,6 +50,7 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
+before_saves: dict[str, Callable[[], None]] = {}  # by owner; called before a model or an optimizer is written
 _handed: list[str] = []  # the folders of sharded saves that were reported at their hand-over
 
 
@@ -69,9 +70,12 @@ class _Save:
             step = max(NO_STEP, page.words[Word.STEP] - (mark_of(page.words) - mark))
             fields |= {"is_async": True, "step": step}
         before_ns = 0 if is_open or (found := _stat(path)) is None else found.st_mtime_ns
-        self._is_known = saves.begin(
-            page, self._call, mark, path=path, content=_content(value), before_ns=before_ns, **fields
-        )
+        content = _content(value)
+        if content.has_weights or content.has_optimizer or fields.get("is_sharded"):
+            for listener in list(before_saves.values()):
+                with contextlib.suppress(Exception):  # the save matters more
+                    listener()
+        self._is_known = saves.begin(page, self._call, mark, path=path, content=content, before_ns=before_ns, **fields)
 
     def end(self, error: BaseException | None = None) -> None:
         _thread.ended_at = time.monotonic()

@@ -19,6 +19,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import FitBatch
 from rdzv.integrations.lightning.loop import FitSteps
+from rdzv.integrations.lightning.parts import FitParts
 from rdzv.integrations.phases import CurrentPhase
 
 # Both names are in use, and a trainer of one package accepts only its own callbacks.
@@ -31,20 +32,19 @@ else:
 log = logging.getLogger(__name__)
 
 
-class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types here
+class RendezvousCallback(FitParts, Callback):  # type: ignore[misc]  # it has no types here
     """Reports batches, evaluations and checkpoints, saves and stops in a drain, and keeps the global batch."""
 
     def __init__(self, checkpoint: str | None = None) -> None:
         """`checkpoint`: where the state is saved when this node or another one is drained. All nodes must see this
         path. None: the workers do not save their state then, and are stopped at once."""
+        FitParts.__init__(self)
         self.checkpoint = checkpoint
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self.puts_off_stop: Callable[[], bool] = bool  # True: --rescue needs one more step before a stop
         self._phase = CurrentPhase()
         self._total: dict[str, Any] = {}
         self._step = 0  # before the present batch
-        self._parts: tuple[FitBatch, FitSteps] | None = None  # during `fit()`
-        self._state: dict[str, Any] = {}  # for a checkpoint that the script saves after `fit()`
 
     @property
     def must_stop(self) -> bool:
@@ -61,39 +61,11 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         if self._parts is not None:
             self._parts[1].end_restart()
 
-    def setup(self, trainer: Any, pl_module: Any = None, stage: str = "fit") -> None:
-        if stage == "fit" and self._parts is None:
-            self._parts = FitBatch(trainer), FitSteps(trainer, lambda: self._save(trainer))
-
-    def teardown(self, *_: Any, **__: Any) -> None:
-        self.state_dict()
-        for part in self._parts or ():
-            part.close()
-        self._parts = None
-
-    def on_exception(self, *_: Any, **__: Any) -> None:
-        self.teardown()  # Lightning does not call it then
-
-    def state_dict(self) -> dict[str, Any]:
-        if self._parts is not None:
-            self._state = self._parts[0].state() | self._parts[1].state()
-        return self._state
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._state = state_dict
-        for part in self._parts or ():
-            part.load(state_dict)
-
-    def on_fit_start(self, trainer: Any, *_: Any) -> None:
-        if self._parts is None:  # a subclass has its own `setup`
-            RendezvousCallback.setup(self, trainer)
-            self.load_state_dict(self._state if trainer.ckpt_path else {})
-        assert self._parts is not None
-        self._parts[0].begin_fit()
+    def _make_parts(self, trainer: Any) -> tuple[FitBatch, FitSteps]:
+        return FitBatch(trainer), FitSteps(trainer, lambda: self._save(trainer))
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        for part in self._parts or ():
-            part.begin_training()
+        FitParts.on_train_start(self, trainer)
         if self.checkpoint and trainer.is_global_zero and (line := loaders.problem(trainer.train_dataloader)):
             log.warning("%s", line)
         self._step = trainer.global_step

@@ -7,6 +7,7 @@ The numbers are chosen when Lightning asks the script for its training loader. T
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
@@ -27,7 +28,7 @@ from rdzv.integrations.global_batch import (
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.loader import Batches
 from rdzv.integrations.lightning.private import NAMES
-from rdzv.integrations.world_size import keep
+from rdzv.integrations.world_size import Choose, keep
 
 log = logging.getLogger("rdzv.integrations.lightning")
 
@@ -37,8 +38,8 @@ IN_BATCHES = ("val_check_interval", "limit_train_batches")  # as whole numbers, 
 class FitBatch:
     """The batch of one call of `fit()`, and the position in its epoch."""
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
+    def __init__(self, trainer: Any, choose: Choose = keep) -> None:
+        self._trainer, self._choose = trainer, choose
         self._own = {name: getattr(trainer, name) for name in ("accumulate_grad_batches", *IN_BATCHES)}
         self._saved: dict[str, Any] = {}  # by the training that this one resumes
         self._before: Batch | None = None  # of that training
@@ -48,7 +49,7 @@ class FitBatch:
         self._was_early = False  # at a request for the loader
         source = trainer.fit_loop._data_source
         self._stack = ExitStack()
-        NAMES.wrap(self._stack, source, "dataloader", lambda stock: self._adapt(stock()))
+        NAMES.wrap(self._stack, source, "dataloader", self._load)
 
     def close(self) -> None:
         """Give the trainer the script's own numbers again."""
@@ -71,21 +72,22 @@ class FitBatch:
         """Note that Lightning has set its strategy up. It reads the checkpoint before it asks for a loader again."""
         self._is_early = False
 
+    def _load(self, stock: Callable[[], Any]) -> Any:
+        return self._adapt(stock())
+
     def _adapt(self, loader: Any) -> Any:
         """Return the script's loader with the batch that keeps the global one. Raises WorldSizeError."""
         trainer, asked = self._trainer, self._own["accumulate_grad_batches"]
         self._was_early |= self._is_early
-        workers = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
+        workers = _workers_of(trainer)
         is_known = loaders.has_known_order(loader) and not trainer.overfit_batches
         if is_known:
             loader = trainer._data_connector._prepare_dataloader(loader, shuffle=True, mode="train")
             sampler = loader.batch_sampler.sampler
             is_known = workers == (sampler.num_replicas if type(sampler) is DistributedSampler else 1)
-        per_worker = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
-        per_worker = per_worker or getattr(loader, "batch_size", None) or 0
         self._fixed = self._what_is_fixed(loader, is_known=is_known)
         before = self._batch or self._before
-        now = Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked)
+        now = own_batch(trainer, loader, asked)
 
         def steps_with(it: Batch) -> int:
             return -(-len(loaders.with_batches(loader, it.micro_batch)) // it.accumulated)
@@ -103,7 +105,7 @@ class FitBatch:
         return loader
 
     def _keep(self, before: Batch | None, now: Batch, steps_with: Any) -> Batch:
-        return keep(before, now, self._fixed, steps_with, self._trainer.world_size // now.workers)
+        return self._choose(before, now, self._fixed, steps_with, self._trainer.world_size // now.workers)
 
     def _scale_options(self, accumulated: int, loader: Any) -> None:
         trainer, asked = self._trainer, self._own["accumulate_grad_batches"]
@@ -152,6 +154,18 @@ class FitBatch:
             log.warning("%s", describe_unknown(trainer.ckpt_path, now))
         skip_trained(trainer, self._saved)
         self._saved, self._before = {}, None
+
+
+def own_batch(trainer: Any, loader: Any, accumulation: int) -> Batch:
+    """Return the numbers that the script has given to the trainer and to its loader."""
+    per_worker = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+    per_worker = per_worker or getattr(loader, "batch_size", None) or 0
+    return Batch(workers=_workers_of(trainer), per_worker=per_worker, asked=accumulation, accumulated=accumulation)
+
+
+def _workers_of(trainer: Any) -> int:
+    """Return how many ranks train different samples."""
+    return int((trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size))
 
 
 def skip_trained(trainer: Any, saved: dict[str, Any]) -> None:

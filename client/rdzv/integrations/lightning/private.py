@@ -20,6 +20,9 @@ NAMES = PrivateNames(
         "trainer.fit_loop.epoch_loop.on_advance_end",
         "trainer.fit_loop.epoch_loop.on_run_start",
         "trainer.fit_loop.on_advance_end",
+        # for an unchanged trainer, in their class
+        "trainer._checkpoint_connector.dump_checkpoint",
+        "trainer._checkpoint_connector.restore_callbacks",
         # for a rescue
         "trainer._checkpoint_connector._restore_modules_and_callbacks",
         "trainer._signal_connector._sigterm_notifier_fn",
@@ -37,6 +40,7 @@ NAMES = PrivateNames(
         "saver.file_exists",
     ),
     read=(
+        "trainer._checkpoint_connector._loaded_checkpoint",
         "trainer._data_connector._prepare_dataloader",
         "trainer._logger_connector._callback_metrics",
         "trainer.fit_loop._combined_loader",
@@ -63,4 +67,18 @@ NAMES = PrivateNames(
         "epoch._batches_that_stepped",
         "epoch._is_training_done",
     ),
+)
+# Those of the names above that an unchanged trainer needs to keep its training.
+OF_DEFAULT = (
+    "trainer._checkpoint_connector._loaded_checkpoint",
+    "trainer._checkpoint_connector.dump_checkpoint",
+    "trainer._checkpoint_connector.restore_callbacks",
+    "trainer._data_connector._prepare_dataloader",
+    "trainer._logger_connector._callback_metrics",
+    "trainer.fit_loop._data_fetcher",
+    "trainer.fit_loop._data_source.dataloader",
+    "trainer.fit_loop.epoch_loop.on_advance_end",
+    "trainer.fit_loop.epoch_loop.on_run_start",
+    "trainer.fit_loop.on_advance_end",
+    "trainer.fit_loop.restarted_mid_epoch",
 )

@@ -12,6 +12,7 @@ import functools
 import logging
 import signal
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
@@ -155,11 +156,15 @@ def train_with_callback(
     """Call `Trainer.train`, and let a trainer that has the callback keep its global batch. Others run as before."""
     if (ours := callback_of(trainer)) is None:
         return train(trainer, resume_from_checkpoint, *more, **named)
-    checkpoint = resume_from_checkpoint or None
-    if checkpoint is True:
-        checkpoint = get_last_checkpoint(trainer.args.output_dir)
-    with keeping(trainer, checkpoint) as ours._batch:
+    is_trial = named.get("trial", more[0] if more else None) is not None  # it gets its model and its batch later
+    with nullcontext() if is_trial else keeping(trainer, checkpoint_of(trainer, resume_from_checkpoint)) as ours._batch:
         return train(trainer, resume_from_checkpoint, *more, **named)
+
+
+def checkpoint_of(trainer: Any, resume_from_checkpoint: Any) -> str | None:
+    """Return the checkpoint that this argument of `Trainer.train` names."""
+    found = get_last_checkpoint(trainer.args.output_dir) if resume_from_checkpoint is True else resume_from_checkpoint
+    return found or None
 
 
 @functools.cache

@@ -1,7 +1,8 @@
 """Apply `global_batch` to a Trainer of Transformers, for the duration of one `train()`.
 
 A callback runs too late for this: the trainer has made its loader and its schedule by then, and a callback learns
-neither the trainer nor its checkpoint. So `RendezvousCallback` wraps `Trainer.train` with `keeping`.
+neither the trainer nor its checkpoint. So `RendezvousCallback` wraps `Trainer.train` with `keeping`, and
+default.py does the like for a trainer without it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 import transformers
@@ -24,8 +25,9 @@ from rdzv.api.checkpoints import files
 from rdzv.api.reporting import note_world_sizes
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, single_sample_obstacle
+from rdzv.integrations.training import Training
 from rdzv.integrations.transformers.private import NAMES
-from rdzv.integrations.world_size import keep
+from rdzv.integrations.world_size import Choose, keep
 from rendezvousd.common.whole_files import write_whole
 
 log = logging.getLogger("rdzv.integrations.transformers")
@@ -33,7 +35,8 @@ log = logging.getLogger("rdzv.integrations.transformers")
 RECORD = "rdzv_batch.json"  # in `output_dir`, for a round that has no checkpoint yet
 RECORD_VERSION = 1
 KEY = "rdzv"  # in `stateful_callbacks` of a checkpoint's trainer_state.json
-
+UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError, files.Incomplete)
+T = TypeVar("T")
 
 _records: list[Path | None] = []
 
@@ -55,23 +58,33 @@ def _record_of(args: Any) -> Path | None:
 class GlobalBatch:
     """The batch of one call of `train()`."""
 
-    def __init__(self, trainer: Any, checkpoint: str | None) -> None:
-        """Raises WorldSizeError."""
-        self._trainer, args = trainer, trainer.args
-        self._before = _from_rank_0(args, _last_batch(args, checkpoint) if args.process_index == 0 else None)
-        asked, replica = args.gradient_accumulation_steps, _ranks_of_a_replica(trainer)
-        self.batch = Batch(
-            workers=args.world_size // replica, per_worker=args.train_batch_size, asked=asked, accumulated=asked
-        )
-        fixed, self._own_loader = fixed_in(trainer), trainer.get_train_dataloader
-        if checkpoint is None and self._before is not None and (fixed.workers or not self._before.is_of(self.batch)):
-            self._before = None  # the training begins again, so any batch is right
-        self.batch = keep(self._before, self.batch, fixed, self._steps_with, replica)
+    def __init__(self, trainer: Any, before: Batch | None, fixed: Fixed, choose: Choose = keep) -> None:
+        """`before`: the batch of the training that this one continues. Raises WorldSizeError."""
+        self._trainer, self.before, self._own_loader = trainer, before, trainer.get_train_dataloader
+        self.batch = choose(before, own_batch(trainer), fixed, self._steps_with, _ranks_of_a_replica(trainer))
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Give the trainer these numbers, and the script's own ones afterwards."""
+        trainer, args, batch = self._trainer, self._trainer.args, self.batch
+        own = args.per_device_train_batch_size, args.gradient_accumulation_steps
+        with ExitStack() as stack:
+            NAMES.replace(stack, trainer, "set_initial_training_values", self.count_steps)
+            NAMES.replace(stack, trainer, "get_train_dataloader", self.make_loader)
+            args.gradient_accumulation_steps = batch.accumulated
+            if batch.reduced:
+                args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
+            try:
+                yield
+            finally:
+                args.per_device_train_batch_size, args.gradient_accumulation_steps = own
+                if batch.reduced:
+                    trainer._train_batch_size = args.train_batch_size
 
     def make_loader(self, *more: Any, **named: Any) -> Any:
         """Stands for `get_train_dataloader`. Older trainers have taken the batch of a worker from the checkpoint."""
         trainer = self._trainer
-        if self._before is not None and self._before.size == self.batch.size and not trainer.args.auto_find_batch_size:
+        if self.before is not None and self.before.size == self.batch.size and not trainer.args.auto_find_batch_size:
             trainer._train_batch_size = self.batch.micro_batch
         return self._own_loader(*more, **named)
 
@@ -80,22 +93,22 @@ class GlobalBatch:
             return batch.steps
         return -(-(len(self._trainer.train_dataset) // (batch.workers * batch.micro_batch)) // batch.accumulated)
 
-    def count_steps(self, args: Any, loader: Any, *more: Any) -> Any:
+    def count_steps(self, args: Any, dataloader: Any, *more: Any, **named: Any) -> Any:
         """Stands for `set_initial_training_values`, in which the trainer counts the steps of an epoch."""
         with suppress(TypeError):  # it has no length
-            steps = -(-len(loader) // self.batch.accumulated)
-            if args.dataloader_drop_last and is_one_step_longer(self._before, self.batch, steps):
-                loader = _Shortened(loader, self.batch.steps * self.batch.accumulated)
+            steps = -(-len(dataloader) // self.batch.accumulated)
+            if args.dataloader_drop_last and is_one_step_longer(self.before, self.batch, steps):
+                dataloader = _Shortened(dataloader, self.batch.steps * self.batch.accumulated)
             else:
                 self.batch = replace(self.batch, steps=steps)
-        return type(self._trainer).set_initial_training_values(self._trainer, args, loader, *more)
+        return type(self._trainer).set_initial_training_values(self._trainer, args, dataloader, *more, **named)
 
     def begin(self, state: Any) -> None:
         """Record the batch, and print a change. The callback calls this when the trainer has read its checkpoint."""
         args = self._trainer.args
         state.stateful_callbacks[KEY] = {"batch": self.batch.to_json()}
         if args.process_index == 0:
-            if self._before is not None and (line := describe(self._before, self.batch)):
+            if self.before is not None and (line := describe(self.before, self.batch)):
                 log.warning("%s", line)
             _write_record(args, self.batch)
 
@@ -122,21 +135,20 @@ def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None
         note_world_sizes(*((args.world_size, args.world_size) if is_fixed else (1, args.train_batch_size)))
         yield None
         return
-    adapter = GlobalBatch(trainer, checkpoint)
-    batch, own = adapter.batch, (args.per_device_train_batch_size, args.gradient_accumulation_steps)
-    args.gradient_accumulation_steps = batch.accumulated
-    if batch.reduced:
-        args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
-    stack = ExitStack()
-    NAMES.replace(stack, trainer, "set_initial_training_values", adapter.count_steps)
-    NAMES.replace(stack, trainer, "get_train_dataloader", adapter.make_loader)
-    try:
+    before = from_rank_0(args, _last_batch(args, checkpoint) if args.process_index == 0 else None)
+    fixed = fixed_in(trainer)
+    if checkpoint is None and before is not None and (fixed.workers or not before.is_of(own_batch(trainer))):
+        before = None  # the training begins again, so any batch is right
+    adapter = GlobalBatch(trainer, before, fixed)
+    with adapter.applied():
         yield adapter
-    finally:
-        stack.close()
-        args.per_device_train_batch_size, args.gradient_accumulation_steps = own
-        if batch.reduced:
-            trainer._train_batch_size = args.train_batch_size
+
+
+def own_batch(trainer: Any) -> Batch:
+    """Return the numbers that the script has given to the trainer."""
+    args = trainer.args
+    workers, asked = args.world_size // _ranks_of_a_replica(trainer), args.gradient_accumulation_steps
+    return Batch(workers=workers, per_worker=args.train_batch_size, asked=asked, accumulated=asked)
 
 
 def _ranks_of_a_replica(trainer: Any) -> int:
@@ -173,11 +185,11 @@ def fixed_in(trainer: Any) -> Fixed:
     return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation, single_sample=single)
 
 
-def _from_rank_0(args: Any, batch: Batch | None) -> Batch | None:
+def from_rank_0(args: Any, value: T) -> T:
     """Ranks with different accumulations would deadlock, and a file server may show them different files."""
     if args.world_size == 1 or not dist.is_initialized():
-        return batch
-    dist.broadcast_object_list(parcel := [batch], src=0)
+        return value
+    dist.broadcast_object_list(parcel := [value], src=0)
     return parcel[0]
 
 
@@ -188,13 +200,23 @@ def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
             record = _read_json(path) if (path := _record_of(args)) is not None else {}
             is_same_job = record and record["job_uid"] == os.environ.get(worker.JOB_UID)
             return Batch.from_json(record["batch"]) if is_same_job else None
-        folder = Path(checkpoint)
-        record = _read_json(folder / "trainer_state.json").get("stateful_callbacks", {}).get(KEY)
-        record = record or _read_json(folder.parent / RECORD)  # an old checkpoint has only this file
-        return Batch.from_json(record["batch"]) if record else _of_arguments(folder / "training_args.bin")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, files.Incomplete) as error:
+        return saved_in(Path(checkpoint))[0].batch
+    except UNREADABLE as error:
         log.warning("rdzv: the last global batch is unknown, so another number of workers would change it: %r", error)
         return None
+
+
+def saved_in(folder: Path) -> tuple[Training, bool]:
+    """Return the training of a checkpoint, and whether that has a record of ours. Raises one of UNREADABLE.
+
+    A stock trainer copies the record that it has loaded into its own checkpoints. Its step is then an earlier one.
+    """
+    state = _read_json(folder / "trainer_state.json")
+    record = state.get("stateful_callbacks", {}).get(KEY)
+    record = record or _read_json(folder.parent / RECORD)  # an old checkpoint has only this file
+    if record and record.get("step") in (None, state.get("global_step")):
+        return Training.from_json(record), True
+    return Training(batch=_of_arguments(folder / "training_args.bin")), False
 
 
 def _read_json(path: Path) -> Any:

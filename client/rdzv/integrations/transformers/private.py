@@ -23,6 +23,7 @@ NAMES = PrivateNames(
         # for the global batch
         "trainer.get_train_dataloader",
         "trainer.set_initial_training_values",
+        "trainer.callback_handler.on_train_begin",
         # for a rescue
         "trainer._finalize_training",
         "trainer._init_training_state",
@@ -59,3 +60,12 @@ OLD_NAMES = replace(
     replaced=(*(it for it in NAMES.replaced if it not in _SINCE_5_2), "trainer._load_best_model", "trainer.store_flos"),
 )
 SAVES = ("_save", "save_model")  # the methods with which a subclass may write other weights
+# Those of the names above that an unchanged trainer needs to keep its training.
+OF_DEFAULT = (
+    "trainer._get_train_sampler",
+    "trainer._save_checkpoint",
+    "trainer._train_batch_size",
+    "trainer.callback_handler.on_train_begin",
+    "trainer.get_train_dataloader",
+    "trainer.set_initial_training_values",
+)

@@ -16,11 +16,18 @@ if TYPE_CHECKING:
     from rdzv.node.cli.options import Options
     from rdzv.node.launcher.watch.pages import Pages
 
-_HOOKS = "rdzv.integrations.hooks"
-_TRAIN = "transformers.trainer:Trainer.train"
-_FITS = ("lightning.pytorch.trainer.trainer:Trainer.fit", "pytorch_lightning.trainer.trainer:Trainer.fit")
-FIXED_HOOKS = (f"{_TRAIN}={_HOOKS}:train", *(f"{fit}={_HOOKS}:fit" for fit in _FITS))
-ELASTIC_HOOKS = (f"{_TRAIN}={_HOOKS}:train_elastic", *(f"{fit}={_HOOKS}:fit_elastic" for fit in _FITS))
+_FUNCTIONS = {
+    "transformers.trainer:Trainer.train": "train",
+    "lightning.pytorch.trainer.trainer:Trainer.fit": "fit",
+    "pytorch_lightning.trainer.trainer:Trainer.fit": "fit",
+    "accelerate.accelerator:Accelerator.prepare": "prepare",
+    "torchtitan.components.checkpoint:CheckpointManager.load": "load_titan",
+    "torchtitan.components.checkpointer.base:BaseCheckpointManager.load": "load_titan",
+    "torchtitan.training_engine:TrainingEngine.load_checkpoint": "load_titan",
+}
+# The name of a hook decides about its collectives, because a worker may have no page.
+FIXED_HOOKS = tuple(f"{place}=rdzv.integrations.hooks:{name}" for place, name in _FUNCTIONS.items())
+ELASTIC_HOOKS = tuple(f"{hook}_elastic" for hook in FIXED_HOOKS)
 
 
 def obstacle(options: Options, environ: Mapping[str, str]) -> str:
@@ -53,6 +60,7 @@ class Trainers:
         if seat.same_training and not seat.service:
             for page in pages.of_workers.values():
                 page.words[Word.ELASTIC_NODES] = seat.elastic_nodes
+                page.words[Word.HAS_QUOTIENT] = bool(self._options.dividend)
             return ELASTIC_HOOKS if seat.elastic_nodes else FIXED_HOOKS
         if is_resized and self._may_warn:
             self._may_warn = False

@@ -49,6 +49,7 @@ CASES: dict[Heading, list[Facts]] = {
     Heading.TOO_FEW: [
         facts(waits_for="nodes"),
         facts(waits_for="nodes", explain_kind="no-segment"),
+        facts(waits_for="nodes", explain_kind="keeps-batch"),
         facts(state="failed", last_break=cause("join-timeout")),
     ],
     Heading.SIMILAR_IDS: [

@@ -91,7 +91,7 @@ def check_unknown_batch(folder):
         trainer.fit(Model([], "step"), torch.utils.data.DataLoader(range(9)), ckpt_path=resumed)
         trainer.save_checkpoint(saved)
     [warning] = [it.getMessage() for it in seen.buffer]
-    assert f"{plain} was written without RendezvousCallback" in warning, warning
+    assert f"{plain} has no record of its global batch" in warning, warning
 
 
 def main():

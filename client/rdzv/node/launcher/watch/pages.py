@@ -27,6 +27,8 @@ from rdzv.page.layout import (
     GUARDED,
     NEWS,
     NO_STEP,
+    NOTE,
+    NOTE_BYTES,
     OPTIMIZERS_MAX,
     PACED,
     PHASE_NAME,
@@ -101,6 +103,15 @@ class WorkerPage:
         """Return a text. It may be a mixture of two, if the worker writes at the same time."""
         length = min(max(0, self.words[offset // 8]), limit)
         return self._map[offset + 8 : offset + 8 + length].decode(errors="replace")
+
+    @property
+    def note(self) -> bytes:
+        """Return the text at NOTE with its length."""
+        return self._map[NOTE : NOTE + 8 + NOTE_BYTES]
+
+    @note.setter
+    def note(self, data: bytes) -> None:
+        self._map[NOTE : NOTE + len(data)] = data
 
     def clear(self) -> None:
         """Forget what the worker has reported, before it goes on in another round."""
@@ -336,6 +347,7 @@ class Pages:
         option."""
         self._counts = counts
         self._counts_from_0 = False
+        self._note = bytes(8 + NOTE_BYTES)
         self._bad_numbers = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence, self._refused = evidence, 0
@@ -361,6 +373,7 @@ class Pages:
                 page = WorkerPage(path, evidence=self._evidence, counts=self._counts)
             page.words[Word.SIGTERM], page.words[Word.BAD_NUMBERS] = self._sigterm, self._bad_numbers
             page.counts_from_0 = self._counts_from_0
+            page.note = self._note
             self._pages.append(page)
         return [page.path for page in self._pages]
 
@@ -369,6 +382,7 @@ class Pages:
         local ranks whose pages stay."""
         self._last_tally = self._last_tally or (self.tally(), time.monotonic())
         self._counts_from_0 = self._counts_from_0 or any(page.has_had_step_0 for page in self._pages)
+        self._note = next((page.note for page in self._pages if page.note != self._note), self._note)
         dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
         for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET, NEWS, GUARDED)):
             with suppress(OSError):

@@ -341,6 +341,7 @@ class Saves:
             is_saving=any(worker.watch.is_saving(now) or worker.is_pending for worker in self._workers.values()),
             is_saved=self._last is not None and (steps <= 1 or (is_recent and now < self._last[1] + PAUSE_S)),
             cannot_wait=self._pages.any_has(Word.HAS_OWN_HANDLER),
+            begins_again=self._pages.any_has(Word.BEGINS_AGAIN),
         )
 
     def with_unsaved(self, read: Callable[[], Progress | None]) -> Progress | None:

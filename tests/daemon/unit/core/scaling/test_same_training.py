@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Grow
 from rendezvousd.core.events import OptionsChanged, RestartRequested
-from tests.support.job_sim import JobSim
+from rendezvousd.core.status.explain import about
+from tests.support.job_sim import JobSim, failure
 from tests.support.work import work_with
 
 pytestmark = pytest.mark.smoke
@@ -71,5 +73,33 @@ def test_same_training_an_operator_lets_a_waiting_job_shrink():
     sim.kill(b)
     sim.exchange()
     assert sim.job.running is None
+    assert about(sim.job) is About.KEEPS_BATCH
+    assert f"only with 2 nodes; `rdzvctl set {sim.job.run_id} same_training=0`" in sim.explanation
     steer(sim, 1, 2, same_training=False)
     assert (sim.roster(), sim.round.same_training) == (["a"], False)
+
+
+def test_a_job_goes_on_at_its_former_size_if_its_trainer_refuses_that_of_an_operator():
+    sim, (a, b) = running("2", "a", "b")
+    former = sim.round.world_size
+    steer(sim, 3, 3)
+    reports(sim, *sim.join("c"))
+    reports(sim, a, b, answers=True)
+    sim.exchange()
+    assert sim.roster() == ["a", "b", "c"]
+    a.fail(sim.now, failure())
+    reports(sim, a, world_sizes=(former, former, True))
+    sim.exchange()
+    assert (sim.roster(), sim.job.watermark.restarts_used) == (["a", "b"], 0)
+    assert "goes on with 2" in sim.round.notice
+
+
+def test_unequal_nodes_whose_trainer_refuses_their_size_use_no_restart():
+    sim = JobSim("1:2", max_restarts=0)
+    (a,) = sim.join("a", slots=2)
+    sim.join("b", slots=1)
+    sim.exchange()
+    a.fail(sim.now, failure())
+    reports(sim, a, world_sizes=(1, 8, True))
+    sim.exchange()
+    assert sim.roster() == ["a"]

@@ -91,6 +91,14 @@ def test_grow_after_a_save_waits_for_the_first_one_as_long_as_the_job_had_traine
     assert 5 + runs_for_s(sim) == pytest.approx(wait_s)
 
 
+@pytest.mark.parametrize(("trained_s", "is_new", "waits"), [(100, True, False), (700, True, True), (100, False, True)])
+def test_young_training_begins_again_at_once_for_a_further_node(trained_s, is_new, waits):
+    sim, a, b = asked_to_grow(trained_s)
+    for node in (a, b):
+        answers(sim, node, seconds=trained_s + 5, begins_again=is_new)
+    assert (sim.round.cause is None) == waits
+
+
 def test_grow_after_a_save_gives_up_if_the_script_saves_no_more():
     sim, a, b = asked_to_grow()
     for node in (a, b):
