@@ -44,6 +44,20 @@ def two_files(step):
     return {f"step-{step}/model.pt": W, f"step-{step}/optimizer.pt": OPT}
 
 
+def in_steps(folder, files, steps=(9, 10)):
+    return [{f"{folder.format(step)}/{name}": value for name, value in files.items()} for step in steps]
+
+
+class Cut(dict):
+    """The files of a save whose worker has died before its next step."""
+
+
+# Scripts' own layouts, with names that Accelerate and Trainer use too.
+OWN_BIN = {"model.bin": W, "optimizer.bin": OPT}
+RUN_SQUAD = {"pytorch_model.bin": W, "training_args.bin": {"lr": 1}, "optimizer.pt": OPT, "scheduler.pt": {"epoch": 1}}
+OWN_JSON = {"model.pt": W, "optimizer.pt": OPT, "trainer_state.json": b"{}"}
+
+
 def case(name, saves, right, *, near=..., named=...):
     """`saves`: in their order, each with its files. `right`: for `{}` in the job that has saved them. `near`: without
     a record. `named`: in the status. None: there is no checkpoint."""
@@ -91,7 +105,7 @@ CASES = [
     case("only_best_weights", [{"best.pt": W}], "best.pt", near=None, named=None),
     case("only_best_state", [{"best.pt": whole()}], "best.pt"),
     case("diffusers", [diffusers(10), diffusers(20)], "checkpoint-20"),
-    case("diffusers_begun", [diffusers(10), dict([*diffusers(20).items()][:2])], "checkpoint-10"),
+    case("diffusers_begun", [diffusers(10), Cut([*diffusers(20).items()][:2])], "checkpoint-10"),
     case(
         "torchtune",
         [{"epoch_1/model.bin": W, "recipe_state/recipe_state.pt": {"optimizer": OPT}}],
@@ -153,7 +167,31 @@ CASES = [
     ),
     case("optimizer_alone", [{"step-20/optimizer.pt": OPT, "step-20/scheduler.pt": {"last_epoch": 1}}], None),
     case("deepspeed_begun", [{"global_step5/zero_pp_rank_0_mp_rank_00_optim_states.pt": {"base": OPT}}], None),
-    case("trainer_begun", [{"checkpoint-5/optimizer.pt": OPT, "checkpoint-5/training_args.bin": W}], None),
+    case("trainer_begun", [Cut({"checkpoint-5/optimizer.pt": OPT, "checkpoint-5/training_args.bin": W})], None),
+    case("accelerate_begun", [Cut(*in_steps("step-{}", OWN_BIN, [9]))], None),
+    case("own_bin", in_steps("step-{}", OWN_BIN), "step-10", named="step-10/model.bin"),
+    case("one_own_bin", in_steps("step-{}", OWN_BIN, [9]), "step-9", near=None, named="step-9/model.bin"),
+    case("own_bin_in_last", in_steps("last", OWN_BIN), "last", near=None, named="last/model.bin"),
+    case(
+        "own_bin_torn",
+        [*in_steps("step-{}", OWN_BIN, [9]), Cut({"step-10/model.bin": W, "step-10/optimizer.bin": TORN})],
+        "step-9",
+        named="step-9/model.bin",
+    ),
+    case(
+        "run_squad",
+        in_steps("run/checkpoint-{}", RUN_SQUAD),
+        "run/checkpoint-10",
+        near=None,
+        named="run/checkpoint-10/pytorch_model.bin",
+    ),
+    case(
+        "own_json_begun",
+        [*in_steps("checkpoint-{}", OWN_JSON), Cut(*in_steps("checkpoint-{}", RUN_SQUAD, [11]))],
+        "checkpoint-10",
+        named="checkpoint-10/model.pt",
+    ),
+    case("own_ckpt_folder", in_steps("step-{}.ckpt", OWN_BIN), "step-10.ckpt", named="step-10.ckpt/model.bin"),
     case("recovery", [{"recovery-0-50.pth.tar": whole()}], None),
     case("temporary", [{".last.pt.tmp": whole()}], None),
     case("opt_125m", [{"opt-125m-step20.pt": whole()}, {"opt-125m-step40.pt": TORN}], "opt-125m-step20.pt"),
@@ -175,7 +213,10 @@ def watch(folder, saves):
             os.utime(path, (100 * mark + at,) * 2)
             content = Content(has_weights=value is TORN) if isinstance(value, bytes) else describe(value)
             calls.append(Written(str(path), content=content, has_failed=value is TORN))
-        entries = entries_of(inspect(calls), Checkpoint(path="", round=1, mark=mark, world_size=1))
+        entries = entries_of(
+            inspect(calls, has_gone_on=not isinstance(files, Cut)),
+            Checkpoint(path="", round=1, mark=mark, world_size=1),
+        )
         known = known.merge(Checkpoints(saved=entries))
     return known
 
@@ -204,6 +245,18 @@ def test_the_first_file_of_a_step_whose_worker_has_died_is_no_checkpoint(tmp_pat
     torch.save(W, path)
     found, common = inspect([Written(str(path), content=describe(W))]), Checkpoint(path="", mark=5)
     assert [len(entries_of(found, common, is_cut=is_cut)) for is_cut in (False, True)] == [1, 0]
+
+
+def test_what_is_left_of_a_removed_save_of_a_framework_is_no_own_layout(tmp_path):
+    known = watch(tmp_path, [diffusers(10)])
+    (tmp_path / "checkpoint-10/random_states_0.pkl").unlink()
+    assert not choose(tmp_path, latest.Search(), JOB, known).path
+
+
+def test_a_finished_save_of_a_framework_shows_that_its_series_has_no_own_layout(tmp_path):
+    whole_one = in_steps("step-{}", OWN_BIN | {"random_states_0.pkl": {"step": 0}}, [2])
+    known = watch(tmp_path, [*in_steps("step-{}", OWN_BIN, [1]), *whole_one, Cut(*in_steps("step-{}", OWN_BIN, [3]))])
+    assert choose(tmp_path, latest.Search(), JOB, known).path == str(tmp_path / "step-2")
 
 
 def test_only_a_few_files_of_a_long_series_are_opened(tmp_path, monkeypatch):

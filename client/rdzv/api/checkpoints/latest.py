@@ -74,9 +74,8 @@ def choose(root: Path, search: Search) -> Checkpoint | None:
         skipped: list[str] = []
         near = listing.candidates(root, limit)
         own = [] if root in near else listing.of_series(search.own, root, limit)
-        paths = list(
-            dict.fromkeys([*near, *(path for path in own if path in search.own or path not in search.foreign)])
-        )
+        paths = [*near, *(path for path in own if path in search.own or path not in search.foreign)]
+        paths = listing.with_own_layouts(paths, root, [*search.own, *search.foreign])
         evaluated = kinds.evaluate(listing.read(paths))
         attempt = search._replace(on_warning=skipped.append, own=frozenset(own))
         for path, fault in evaluated.faults.items():

@@ -69,11 +69,20 @@ class Layout(NamedTuple):
     last_files: tuple[str, ...]  # one of these patterns is written last
     check: Callable[[_Folder], LostRandomState | None]  # raises Incomplete, OSError
     holds_tags: bool = False  # the checkpoints are the folders inside it, unless their names have no step
+    # Whether the folder lacks a file that each finished save has. None: no script uses these names for its own layout.
+    lacks_file: Callable[[Path], bool] | None = None
 
 
 def layout_of(folder: Path) -> Layout | None:
     """Return the row of this folder. None: it has none, or this is a file."""
     return next((layout for layout in LAYOUTS if layout.has_begun(folder)), None) if folder.is_dir() else None
+
+
+def may_be_own(folder: Path) -> bool:
+    """Return whether this is either an unfinished save of a framework, or a script's own layout with some of its names.
+    It opens no file."""
+    layout = layout_of(folder)
+    return layout is not None and layout.lacks_file is not None and layout.lacks_file(folder)
 
 
 def folder_of(path: Path) -> Path | None:
@@ -318,6 +327,11 @@ def _is_of_trainer(folder: Path) -> bool:
     return is_named and _has(folder, "rng_state_0.pth") and not _has(folder, ACCELERATE_STATE)
 
 
+def _trainer_lacks_file(folder: Path) -> bool:
+    has_others = _has(folder, TRAINER_STATE) and _has(folder, "training_args.bin", "scheduler.pt", deepspeed.LATEST)
+    return not has_others or not any(_WEIGHTS.fullmatch(path.name) for path in _walk(folder))
+
+
 def _is_of_megatron(folder: Path) -> bool:
     is_tracked = megatron.tracked(folder.parent) is not None
     if megatron.iteration(folder):
@@ -329,8 +343,14 @@ def _is_of_megatron(folder: Path) -> bool:
 LAYOUTS = (
     Layout("Megatron-LM", _is_of_megatron, (".metadata",), _check_files),
     Layout("DeepSpeed", lambda it: _has(it, "*mp_rank_*_states.pt"), ("*_model_states.pt",), _check_files),
-    Layout("Lightning", lambda it: it.suffix == ".ckpt", ("meta.pt", deepspeed.LATEST), _check_lightning),
-    Layout("Trainer", _is_of_trainer, (TRAINER_STATE,), _check_trainer),
+    Layout(
+        "Lightning",
+        lambda it: it.suffix == ".ckpt",
+        ("meta.pt", deepspeed.LATEST),
+        _check_lightning,
+        lacks_file=lambda it: not _has(it, "meta.pt", deepspeed.LATEST, "checkpoint", "*.distcp"),
+    ),
+    Layout("Trainer", _is_of_trainer, (TRAINER_STATE,), _check_trainer, lacks_file=_trainer_lacks_file),
     Layout(
         "torch.distributed.checkpoint",
         lambda it: _has(it, ".metadata", "__0.metadata", "__0_0.distcp"),
@@ -342,6 +362,7 @@ LAYOUTS = (
         lambda it: _has(it, ACCELERATE_STATE, "optimizer.bin", "pytorch_model_fsdp_0"),
         (ACCELERATE_STATE,),
         _check_accelerate,
+        lacks_file=lambda it: not _has(it, "random_states_*.pkl", "pytorch_model_fsdp_0"),
     ),
     Layout(
         "DeepSpeed's tags",

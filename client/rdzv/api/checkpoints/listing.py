@@ -6,7 +6,7 @@ import glob
 import os
 import re
 from collections import defaultdict, deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -80,6 +80,31 @@ def newest(paths: list[Path], limit: int) -> list[Path]:
             chosen = [steps[it] for it in by_name[-limit:]] + sorted(chosen, key=lambda it: _time(it[0]))[-limit:]
         kept.update(path for step in chosen for path in step)
     return [path for path in paths if path in kept]
+
+
+def with_own_layouts(paths: list[Path], root: Path, recorded: Collection[Path]) -> list[Path]:
+    """Put their files in the place of folders that only look like unfinished saves of a framework. Raises OSError.
+
+    A series has the script's own layout if no folder of it is finished, and if the script has gone on after one: there
+    is a second one, or a job has `recorded` a file in it.
+    """
+    homes = {path: path if path.is_dir() else path.parent for path in paths}
+    series: dict[str, list[Path]] = defaultdict(list)
+    for folder in set(homes.values()) - {root}:
+        if (layout := layouts.layout_of(folder)) is not None and layout.lacks_file is not None:
+            series[names.without_counters(str(folder))].append(folder)
+    seen = {folder for path in recorded for folder in path.parents[:2]}
+    places: dict[Path, list[Path]] = {}
+    for folders in series.values():
+        is_own = all(map(layouts.may_be_own, folders)) and (len(folders) > 1 or folders[0] in seen)
+        ended = [it for it in folders if (it / layouts.TRAINER_STATE).exists()] or folders
+        for folder in folders:
+            with suppress(FileNotFoundError):
+                if is_own and folder in ended:
+                    places[folder] = list(islice(_files_in(folder), ENTRIES))
+                elif names.is_numbered(folder.name):
+                    places[folder] = [folder]
+    return list(dict.fromkeys(it for path in paths for it in places.get(homes[path], [path])))
 
 
 def read(paths: Iterable[Path]) -> dict[Path, Content | Exception]:

@@ -40,6 +40,7 @@ class Found(NamedTuple):
     saves: tuple[Saved, ...] = ()  # the best one first
     is_unfinished: bool = False  # a name is still temporary, or a layout lacks its last file
     torn: tuple[str, ...] = ()  # what a failed call has changed
+    lookalikes: frozenset[Path] = frozenset()  # folders of the script's own layout, with names of a framework
 
     @property
     def may_be_checkpoint(self) -> bool:
@@ -48,8 +49,11 @@ class Found(NamedTuple):
         return self.is_unfinished or any(named)
 
 
-def inspect(written: Sequence[Written]) -> Found:
-    """Return what the files of one save are by now."""
+def inspect(written: Sequence[Written], *, has_gone_on: bool = False) -> Found:
+    """Return what the files of one save are by now. `has_gone_on`: the worker will add no file to it."""
+    lookalikes: set[Path] = set()
+    is_whole = has_gone_on and not any(file.has_failed or file.is_sharded for file in written)
+    may_be_own = cache(layouts.may_be_own)
     entries: dict[Path, Content | Exception] = {}
     sharded: dict[Path, Saved] = {}
     torn: list[Path] = []
@@ -60,6 +64,9 @@ def inspect(written: Sequence[Written]) -> Found:
         with suppress(OSError, ValueError):
             for path in _present_names(file):
                 folder, stat = layouts.folder_of(path) if path.is_dir() else beside(path.parent), path.stat()
+                if is_whole and folder is not None and may_be_own(folder):
+                    lookalikes.add(folder)
+                    folder = None
                 is_changed = stat.st_mtime_ns != file.before_ns or file.is_sharded
                 if _is_temporary(path, folder):
                     is_unfinished = True
@@ -84,7 +91,8 @@ def inspect(written: Sequence[Written]) -> Found:
     short = [path for path in short if path not in entries and (names.stem(path.name) or not entries)]
     torn += [path for path in short if names.stem(path.name)]
     saves = sorted([*sharded.values(), *evaluated.saves], key=lambda saved: (-saved.kind, saved.path.name))
-    return Found(tuple(saves), is_unfinished or bool(short or evaluated.faults), tuple(map(str, torn)))
+    is_unfinished = is_unfinished or bool(short or evaluated.faults)
+    return Found(tuple(saves), is_unfinished, tuple(map(str, torn)), frozenset(lookalikes))
 
 
 def _is_temporary(path: Path, folder: Path | None) -> bool:

@@ -268,8 +268,9 @@ class Saves:
         watch = worker.watch
         saves = [watch.over.popleft() for _ in range(len(watch.over))]
         current = [] if saves or watch.current is None else [watch.current]
+        inspect = partial(save_entries.inspect, is_over=bool(saves))
         try:
-            results = await run_blocking(lambda: list(map(save_entries.inspect, saves or current)), within_s=None)
+            results = await run_blocking(lambda: list(map(inspect, saves or current)), within_s=None)
         finally:
             worker.inspection = None
         now = self._loop.time()
