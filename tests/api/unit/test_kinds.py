@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import pickle
 from types import SimpleNamespace
@@ -50,6 +51,14 @@ def in_steps(folder, files, steps=(9, 10)):
 
 class Cut(dict):
     """The files of a save whose worker has died before its next step."""
+
+
+class Old(dict):
+    """It is saved in the format of torch before 1.6."""
+
+
+class Settings(dict):
+    """A script's own kind of dictionary."""
 
 
 # Scripts' own layouts, with names that Accelerate and Trainer use too.
@@ -193,6 +202,11 @@ CASES = [
     ),
     case("own_ckpt_folder", in_steps("step-{}.ckpt", OWN_BIN), "step-10.ckpt", named="step-10.ckpt/model.bin"),
     case("recovery", [{"recovery-0-50.pth.tar": whole()}], None),
+    case("named_recovery", [{"recovery.pt": whole()}], "recovery.pt"),
+    case("old_format", [{"state.pth": Old(whole()), "epoch_3.pt": Old(W)}], "state.pth"),
+    case("own_dictionary", [{"state.pth": Settings(whole())}], "state.pth"),
+    case("number_first", [{f"{n}_net.pth": W, f"{n}_optim.pth": OPT} for n in (9, 10)], "10_net.pth"),
+    case("guided_diffusion", [{f"model{n:06}.pt": W, f"opt{n:06}.pt": OPT} for n in (9, 10)], "model000010.pt"),
     case("temporary", [{".last.pt.tmp": whole()}], None),
     case("opt_125m", [{"opt-125m-step20.pt": whole()}, {"opt-125m-step40.pt": TORN}], "opt-125m-step20.pt"),
     case(
@@ -209,7 +223,10 @@ def watch(folder, saves):
         calls = []
         for at, (name, value) in enumerate(files.items()):
             (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(value) if isinstance(value, bytes) else torch.save(value, path)
+            if isinstance(value, Old):
+                torch.save(dict(value), path, _use_new_zipfile_serialization=False)
+            else:
+                path.write_bytes(value) if isinstance(value, bytes) else torch.save(value, path)
             os.utime(path, (100 * mark + at,) * 2)
             content = Content(has_weights=value is TORN) if isinstance(value, bytes) else describe(value)
             calls.append(Written(str(path), content=content, has_failed=value is TORN))
@@ -257,6 +274,16 @@ def test_a_finished_save_of_a_framework_shows_that_its_series_has_no_own_layout(
     whole_one = in_steps("step-{}", OWN_BIN | {"random_states_0.pkl": {"step": 0}}, [2])
     known = watch(tmp_path, [*in_steps("step-{}", OWN_BIN, [1]), *whole_one, Cut(*in_steps("step-{}", OWN_BIN, [3]))])
     assert choose(tmp_path, latest.Search(), JOB, known).path == str(tmp_path / "step-2")
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.int8])
+def test_a_torn_file_of_the_old_format_is_skipped(tmp_path, dtype):
+    state = whole(net=torch.nn.Linear(1, 1), more=torch.ones(50, dtype=dtype))
+    torch.save(state, buffer := io.BytesIO(), _use_new_zipfile_serialization=False)
+    (tmp_path / "step-1.pt").write_bytes(data := buffer.getvalue())
+    for size in (20, len(data) // 2, len(data) - 1):
+        (tmp_path / "step-2.pt").write_bytes(data[:size])
+        assert rdzv.latest_checkpoint(tmp_path) == f"{tmp_path}/step-1.pt"
 
 
 def test_only_a_few_files_of_a_long_series_are_opened(tmp_path, monkeypatch):

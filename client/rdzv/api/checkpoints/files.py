@@ -6,6 +6,7 @@ Each function raises Incomplete or FileNotFoundError if it was not. Any other OS
 from __future__ import annotations
 
 import json
+import os
 import pickle
 import zipfile
 from pathlib import Path
@@ -14,6 +15,8 @@ from typing import IO, Any
 from rdzv.api.checkpoints.content import Content, Outlined, describe
 
 ZIP_START = b"PK\x03\x04"
+_OLD_MAGIC = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")  # begins the first pickle of torch's old format
+_ITEM_BYTES = {"Double": 8, "Long": 8, "Float": 4, "Int": 4, "Half": 2, "BFloat16": 2, "Short": 2}  # or else at least 1
 
 
 class Incomplete(Exception):
@@ -34,9 +37,19 @@ class _Inert(Outlined):
         return _Inert()
 
     def __setstate__(self, state: object) -> None:
-        self.state = state
+        both = isinstance(state, dict) and isinstance(self.state, dict)
+        self.state = self.state | state if both else state
 
-    __setitem__ = append = extend = __call__
+    def __setitem__(self, key: object, value: object) -> None:
+        """A script may save its own kind of dictionary."""
+        if not isinstance(self.state, dict):
+            self.state = {}
+        self.state[key] = value
+
+    append = extend = __call__
+
+
+_STORAGES = {f"{name}Storage": type(name, (_Inert,), {"item_bytes": size}) for name, size in _ITEM_BYTES.items()}
 
 
 class _InertMapping(dict[Any, Any]):
@@ -48,13 +61,17 @@ class _Outline(pickle.Unpickler):
 
     def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file)
-        self.storages: set[str] = set()
+        self.storages: dict[str, int] = {}  # the least number of bytes of each
 
     def find_class(self, module: str, name: str) -> type[Any]:
-        return _InertMapping if (module, name) == ("collections", "OrderedDict") else _Inert
+        return _InertMapping if (module, name) == ("collections", "OrderedDict") else _STORAGES.get(name, _Inert)
 
-    def persistent_load(self, pid: Any) -> None:
-        self.storages.add(pid[2])  # torch writes ("storage", type, key, device, size)
+    def persistent_load(self, pid: Any) -> object:
+        if pid[0] == "module":  # the old format has the source of a model's class
+            return _Inert
+        _, kind, key, _, items, *_ = pid
+        self.storages[key] = items * getattr(kind, "item_bytes", 1)
+        return None
 
 
 def attribute(outline: object, name: str) -> Any:
@@ -81,9 +98,11 @@ def read_json(path: Path) -> object:
 
 
 def read_torch(path: Path) -> object:
-    """Return the outline of what torch.save wrote, or None for a file that is no archive and cannot be checked."""
+    """Return the outline of what torch.save wrote, or None for a file of another format, which cannot be checked."""
     with path.open("rb") as file:
-        start = file.read(len(ZIP_START))
+        if _OLD_MAGIC in (head := file.read(32)):
+            return _read_old_format(file, path)
+        start = head[: len(ZIP_START)]
         if any(start) and not ZIP_START.startswith(start):  # a host that loses power can leave zeros
             return None
         try:
@@ -103,6 +122,18 @@ def read_torch(path: Path) -> object:
     if any(f"data/{key}" not in records for key in reader.storages):
         raise _truncated(path)
     return outline
+
+
+def _read_old_format(file: IO[bytes], path: Path) -> object:
+    """It has three pickles as its header, the value, a list of the storages, and then each of those with its length."""
+    file.seek(0)
+    values, size = [], 0
+    for _ in range(5):
+        values.append(_unpickle(reader := _Outline(file), path))
+        size += sum(8 + least for least in reader.storages.values())
+    if file.tell() + size > os.fstat(file.fileno()).st_size:
+        raise _truncated(path)
+    return values[3]
 
 
 def read_content(path: Path) -> Content:

@@ -11,8 +11,7 @@ _CHECKPOINT_WORDS = {"checkpoint", "ckpt", "chkpt", "snapshot", "last", "latest"
 _COMPANION_WORDS = {"optim", "optimizer", "opt", "scheduler", "scaler"}
 _AVERAGE_WORDS = {"ema", "swa", "avg", "average", "averaged"}
 _START_WORDS = {"pretrain", "pretrained", "init", "initial"}
-# No training goes on from these. timm would resume its "recovery" files as if their epoch had ended.
-_DUMP_WORDS = {"nan", "recovery"}
+_MID_EPOCH = re.compile(r"recovery-\d+-\d+")  # timm would resume from it as if its epoch had ended
 _DATA = re.compile(r"pred|embed|feat|logit|sample|activation|cache")
 _RESULT = re.compile(r"output|result|metric|score|eval")  # as the name of a folder, these may have checkpoints
 _SHARD = re.compile(r"(?<![a-z])(rank|shard)[-_=]?\d+|\d+-of-\d+")
@@ -72,7 +71,9 @@ def is_text(path: str) -> bool:
 
 
 def is_dump(name: str) -> bool:
-    return not _DUMP_WORDS.isdisjoint(_words(re.sub(r"(=|loss[-_]?)nan", "", name)))  # not the value of a metric
+    """Return whether no training goes on from a state with this name."""
+    has_nan = "nan" in _words(re.sub(r"(=|loss[-_]?)nan", "", name))  # not the value of a metric
+    return has_nan or _MID_EPOCH.search(name) is not None
 
 
 def is_average(name: str) -> bool:
@@ -99,7 +100,10 @@ def stage(name: str) -> int | None:
 def number(name: str) -> int | None:
     """Return the number that the files of one save share."""
     found = series(_SHARD.sub("", name.lower()).partition(".safetensors")[0].removesuffix(".bin") + ".pt")
-    return None if found is None else found[1]
+    if found is not None:
+        return found[1]
+    bare = re.match(r"(\d+)[-_][a-z]|(?:model|opt|optim|optimizer)(\d{3,})\.", name.lower())  # not resnet101.pt
+    return None if bare is None else int(bare[1] or bare[2])
 
 
 def run_words(name: str) -> set[str]:
