@@ -14,7 +14,7 @@ import pytest
 from rdzv.node.processes.facts import SpawnerEnded, WorkerExited
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.chaos import sandbox
-from tests.support.e2e.harness import TOGETHER, JobHarness
+from tests.support.e2e.harness import STAND_IN, TOGETHER, JobHarness
 from tests.support.e2e.named_hosts import named_hosts
 from tests.support.e2e.processes_harness import cmdline, comm, marked, node, state, until
 from tests.support.e2e.speaking import SPEAKER
@@ -120,6 +120,24 @@ def test_an_address_of_another_host_is_not_sent_to_peers(jobs: JobHarness) -> No
     assert launcher.ends() == 0
     launcher.prints("^warning: --local-addr: 192.0.2.7 is not an address of this host; ")
     assert "at 127.0.0.1.\n" in launcher.text()
+
+
+@pytest.mark.system(sandbox.missing())
+@pytest.mark.slow
+@pytest.mark.torch(False)
+def test_a_head_at_any_address_announces_a_real_one_without_a_default_route(jobs: JobHarness) -> None:
+    with named_hosts(jobs.directory, ("head", "node-a")) as (head, other):
+        subprocess.run([*head.inside, "ip", "route", "flush", "default"], check=True)
+        nodes = [
+            jobs.run(
+                host.name, "--nnodes=2", f"--node-rank={rank}", f"--master-addr={at}", *STAND_IN, before=host.inside
+            )
+            for rank, (host, at) in enumerate(((head, "0.0.0.0"), (other, head.address)))
+        ]
+        jobs.world(2)
+        assert {start["env"]["MASTER_ADDR"] for start in jobs.progress(event="start")} == {head.address}
+        jobs.order("finish")
+        assert [node.ends() for node in nodes] == [0, 0]
 
 
 @pytest.mark.system(sandbox.missing())
