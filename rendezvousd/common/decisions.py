@@ -19,6 +19,11 @@ class Steered(Struct, frozen=True, kw_only=True):
     target_nodes: int = 0
     grace_ms: int = 0
 
+    @property
+    def asks_for_tolerance(self) -> bool:
+        """Whether a job with these options outlives the loss of a node, whatever its launchers have asked for."""
+        return self.max_restarts > 0 or self.min_nodes < self.max_nodes
+
 
 class Removal(Struct, frozen=True, kw_only=True):
     node_name: str

@@ -64,13 +64,15 @@ def note_wish(job: Job, report: NodeReport) -> Job:
 def _fatal_loss(job: Job) -> Cause | None:
     """Return the loss of a member that ends the job. None: there is none.
 
-    Rule "No tolerance": If no node has asked for fault tolerance, and the job has no spare, the loss of a member ends
-    it. A node that an operator removes, or whose workers have succeeded, is no loss.
+    Rule "No tolerance": If no node or operator has asked for fault tolerance, and the job has no spare, the loss of a
+    member ends it. A node that an operator removes, or whose workers have succeeded, is no loss.
     Why: Such a script may not resume. It would hold its allocation in vain, or start again and overwrite its model.
     Checked in tests/daemon/unit/core/failures/test_no_tolerance.py.
     """
     round_ = job.round
     if not job.failures.ends_with_loss or round_ is None or not job.nodes or round_.admitted:
+        return None
+    if (steered := job.scaling.decisions.steered) is not None and steered.asks_for_tolerance:
         return None
     loss = next((cause for cause in round_.causes if cause.kind in _LOSSES), None)
     return None if loss is None or _has_spare(job, round_) else loss

@@ -10,8 +10,8 @@ import threading
 import pytest
 from torch.distributed import TCPStore
 
-from rendezvousd.common.exit_codes import USAGE
-from tests.support.e2e.harness import JobHarness, LauncherProcess
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from tests.support.e2e.harness import STAND_IN, JobHarness, LauncherProcess
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.torch(False)
@@ -59,6 +59,23 @@ def test_a_host_that_was_killed_returns_with_its_rank(jobs: JobHarness) -> None:
     assert later.restart == 0, "the loss of a node uses no restart"
     jobs.order("finish")
     assert [again.ends(), guest.ends()] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["localhost:{port}", "file://{folder}/meet"])
+def test_a_job_without_fault_tolerance_ends_with_its_hosting_node(jobs: JobHarness, place: str) -> None:
+    """`jobs.launch` would ask for fault tolerance. So does a folder, outside of Slurm."""
+    endpoint = place.format(port=free_port(), folder=jobs.directory)
+    words = ("--nnodes=2", f"--rdzv-endpoint={endpoint}", "--rdzv-id=job", "--local-addr=127.0.0.1")
+    env = {"SLURM_JOB_ID": "7", "PET_RDZV_CONF": "trust_folder=1"} if place.startswith("file") else {}
+    host = jobs.run("host", *words, "--node-name=host", *STAND_IN, env=env)
+    host.prints("hosting the rendezvous here")
+    guest = jobs.run("guest", *words, "--node-name=guest", *STAND_IN, env=env)
+    world = jobs.world(2)
+    host.kill()
+    jobs.order(f"rank-{world.nodes.index('guest')}", "exit 1")  # as its next collective would
+    assert guest.ends() == RUN_AGAIN
+    assert guest.printed("^job failed.*--max-restarts")
 
 
 @pytest.mark.slow

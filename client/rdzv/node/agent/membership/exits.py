@@ -115,8 +115,9 @@ def _has_lost_host(node: Member) -> bool:
     config, group, desired = node.config, node.worker_group, node.desired_state
     if not config.ends_with_loss or config.daemon_moves or node.away is None or node.succeeded:
         return False
-    is_hosted = desired is not None and desired.hosted_by not in ("", config.node_name)
-    return is_hosted and group is not None and bool(group.assignment.host_seat)
+    if desired is None or ((steered := desired.work.decisions.steered) is not None and steered.asks_for_tolerance):
+        return False
+    return desired.hosted_by not in ("", config.node_name) and group is not None and bool(group.assignment.host_seat)
 
 
 def success_wait_s(node: Member) -> float:

@@ -3,6 +3,7 @@
 import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.core.events import OptionsChanged
 from tests.support.job_sim import JobSim
 
 pytestmark = pytest.mark.smoke
@@ -38,6 +39,26 @@ def test_no_tolerance_one_node_that_asks_for_it_decides_also_if_it_is_lost(toler
     nodes = [join(sim, name, ends_with_loss=number != tolerant)[0] for number, name in enumerate("ab")]
     sim.kill(nodes[1])
     sim.exchange()
+    assert sim.job.ending is None
+
+
+@pytest.mark.parametrize(("least", "restarts", "ends"), [(2, 3, False), (1, 0, False), (2, 0, True)])
+def test_no_tolerance_an_operator_may_ask_for_it_later(least, restarts, ends):
+    sim = JobSim("2", max_restarts=0)
+    _, b = join(sim, "ab", ends_with_loss=True)
+    sim.apply(OptionsChanged(by="alice", reason="", min_nodes=least, max_nodes=2, max_restarts=restarts))
+    sim.kill(b)
+    sim.exchange()
+    assert (sim.job.ending is not None) is ends
+
+
+def test_no_tolerance_a_drained_node_is_no_loss():
+    sim = JobSim("2", max_restarts=0)
+    _, b = join(sim, "ab", ends_with_loss=True)
+    sim.drain(b, grace_s=1)
+    sim.wait(2)
+    sim.exchange()
+    assert b.uid not in sim.job.nodes
     assert sim.job.ending is None
 
 
