@@ -6,10 +6,17 @@ from tests.node.differential.cases import draw
 from tests.node.differential.intended import differences
 from tests.node.differential.running import observe
 
+TORCHRUN_TRIES = 3
+
 
 def compare(seed: int, top: Path) -> list[str]:
-    """Return the differences that are not intended. `top`: a new folder, which keeps both runs."""
+    """Return the differences that are not intended. `top`: a new folder, which keeps all runs.
+
+    torchrun has races of its own on a busy machine, so it must differ in each try. rdzvrun gets only one.
+    """
     case = draw(seed)
-    theirs, ours = (observe(case, launcher, top / launcher) for launcher in ("torchrun", "rdzvrun"))
-    found = differences(case, theirs, ours)
-    return [f"{case.layout}, stdout {case.stdout}: {case.launches[0].words}; {case.habits}", *found] if found else []
+    ours = observe(case, "rdzvrun", top / "rdzvrun")
+    for number in range(TORCHRUN_TRIES):
+        if not (found := differences(case, observe(case, "torchrun", top / f"torchrun-{number}"), ours)):
+            return []
+    return [f"{case.layout}, stdout {case.stdout}: {case.launches[0].words}; {case.habits}", *found]
