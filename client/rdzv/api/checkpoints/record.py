@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +22,10 @@ VERSION = 1
 JOBS_MAX = 1000
 RECENT_JOBS, OLD_SAVES = 8, 3  # each older job keeps only this number of its saves
 BYTES_MAX = 16 << 20
+
+
+class _Damaged(ValueError):
+    """The next save replaces such a file."""
 
 
 class Entry(NamedTuple):
@@ -69,11 +73,13 @@ def written_ns(path: Path) -> int:
     return 0
 
 
-def read(folder: Path) -> list[Job]:
+def read(folder: Path, warn: Callable[[str], None] = lambda _: None) -> list[Job]:
     """Return the jobs, the one that has saved last first. Empty: the file is missing or cannot be used."""
     try:
         return _read(path_of(folder))
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        if folder.name:  # the root has no such file
+            warn(f"the search does not find what earlier jobs have saved in deeper folders: {error}")
         return []
 
 
@@ -84,7 +90,9 @@ def add(folder: Path, job: Job) -> None:
     """
     path = path_of(folder)
     with _locked(path.parent):
-        jobs = [job, *(other for other in _read(path) if other.uid != job.uid)][:JOBS_MAX]
+        jobs = [job]
+        with suppress(_Damaged):
+            jobs += [other for other in _read(path) if other.uid != job.uid][: JOBS_MAX - 1]
         rows = [
             it._asdict() | {"saves": [entry._asdict() for entry in it.saves[: None if at < RECENT_JOBS else OLD_SAVES]]}
             for at, it in enumerate(jobs)
@@ -93,14 +101,16 @@ def add(folder: Path, job: Job) -> None:
 
 
 def _read(path: Path) -> list[Job]:
-    if not path.is_file() or path.stat().st_size > BYTES_MAX:
+    if not path.is_file():
         return []
+    if path.stat().st_size > BYTES_MAX:
+        raise _Damaged(f"{path} is too large")
     try:
         stored = json.loads(path.read_bytes())
-        if stored["version"] == VERSION:
+        if int(stored["version"]) == VERSION:
             return [_job(row) for row in stored["jobs"]]
-    except (ValueError, LookupError, TypeError, RecursionError, OverflowError):
-        return []  # the next save replaces a damaged file
+    except (ValueError, LookupError, TypeError, RecursionError, OverflowError) as error:
+        raise _Damaged(f"{path} is damaged") from error
     raise ValueError(f"{path} is of a later release")
 
 

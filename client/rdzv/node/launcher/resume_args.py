@@ -121,7 +121,7 @@ def choose(folder: Path, search: latest.Search, job: record.Job, known: Checkpoi
     Why: A start from nothing would replace the checkpoints, and a deeper search would take those of a neighbour.
     Checked in tests/node/unit/launcher/test_resume_args.py.
     """
-    jobs = record.read(folder)
+    jobs = record.read(folder, search.warn)
     inside = {saved: path for saved in known.saved if (path := record.relative(saved.path, folder)) is not None}
     own = {folder / path for saved, path in inside.items() if saved.is_trained or not saved.lacks_optimizer}
     own |= {folder / it.path for other in jobs if other.command == job.command for it in other.saves}

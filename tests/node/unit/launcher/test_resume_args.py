@@ -91,11 +91,18 @@ def test_the_checkpoint_of_another_job_is_named_with_the_arguments_that_differ_a
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"version": 1, "jobs": [{}]}', '{"version": 1, "jobs": 3}'])
-def test_a_damaged_record_is_replaced(out, text):
+def test_a_damaged_record_is_named_and_replaced(out, text):
+    def search():
+        job = this_job(options_of(out), AgentSim().running().agent)
+        return choose(out, latest.Search(on_warning=warnings.append), job, NO_CHECKPOINTS).path
+
+    warnings = []
+    assert (search(), warnings) == ("", [])
     record.path_of(out).write_text(text)
-    assert not chosen(out).path
+    assert not search()
     run(out, "a", [], out / "run/last.pt")
-    assert chosen(out).path
+    assert search()
+    assert [warning.endswith(f"{record.path_of(out)} is damaged") for warning in warnings] == [True]
 
 
 def test_a_job_runs_without_a_record_that_it_cannot_write_and_keeps_that_of_a_later_release(out):
