@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rdzv.api.checkpoints import latest, names, record
+from rdzv.api.checkpoints.layouts import Checkpoint
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
 from rdzv.node import messages
 from rdzv.node.agent import facts
@@ -116,17 +117,29 @@ def choose(folder: Path, search: latest.Search, job: record.Job, known: Checkpoi
     """Return the checkpoint of the next round. Blocks, and raises Ambiguous and OSError.
 
     Rule "Resume from what was saved": A round gets the newest whole save among those directly in `--checkpoint-dir`,
-    and those at any depth that this job or one with its command has saved. It does not start if that choice is a guess,
-    or if the job's only state is outside of the folder.
+    and those at any depth that this job or one with its command has saved. Once the job has begun from nothing or from
+    its own save, its own ones come first. The round does not start if that choice is a guess, or if the job's only
+    state is outside of the folder.
     Why: A start from nothing would replace the checkpoints, and a deeper search would take those of a neighbour.
     Checked in tests/node/unit/launcher/test_resume_args.py.
     """
     jobs = record.read(folder, search.warn)
     inside = {saved: path for saved in known.saved if (path := record.relative(saved.path, folder)) is not None}
     own = {folder / path for saved, path in inside.items() if saved.is_trained or not saved.lacks_optimizer}
-    own |= {folder / it.path for other in jobs if other.command == job.command for it in other.saves}
-    foreign = {folder / it.path for other in jobs if other.command != job.command for it in other.saves}
-    found = latest.choose(folder, search._replace(own=own, foreign=foreign - own))
+    own |= {folder / it.path for other in jobs if other.uid == job.uid for it in other.saves}
+    if known.resume_path and (path := record.relative(known.resume_path, folder)) not in (None, "."):
+        own.add(folder / str(path))
+    of_command = {folder / it.path for other in jobs if other.command == job.command for it in other.saves}
+    recorded = {folder / it.path for other in jobs for it in other.saves}
+
+    def newest_with(paths: set[Path]) -> Checkpoint | None:
+        return latest.choose(folder, search._replace(own=paths, foreign=recorded - paths))
+
+    # A job with the same command may run beside this one, as in a sweep over a variable.
+    has_own_line = known.resume_round > 0 and not known.resume_origin
+    found = newest_with(own if has_own_line else own | of_command)
+    if found is None and has_own_line and known.resume_path and not of_command <= own:
+        found = newest_with(own | of_command)
     if found is None:
         _require_mounted(folder, had_one=bool(known.resume_path) or any(not saved.is_torn for saved in inside))
         newest = known.newest

@@ -63,6 +63,20 @@ def test_a_job_of_a_sweep_takes_its_own_dated_folder_and_never_that_of_its_neigh
     assert [path.name for path in out.iterdir()] == ["01-08"]
 
 
+def test_a_job_that_has_begun_takes_no_save_of_a_neighbour_with_the_same_command(out):
+    """The tasks of an array may differ only in a variable."""
+    run(out, "a", [], own := out / "01-08/10-00-01/step-5.pt")
+    run(out, "b", [], other := out / "01-08/10-00-02/step-9.pt")
+    began = Checkpoints(resume_round=1)
+    assert not chosen(out, known=began).path
+    saved = replace(began, saved=(Checkpoint(path=str(own), round=1, mark=5),))
+    assert chosen(out, known=saved).path == str(own)
+    assert chosen(out, known=replace(began, resume_path=str(other), resume_origin="b")).path == str(other)
+    assert chosen(out, known=replace(began, resume_path=str(own))).path == str(own)
+    own.write_bytes(b"PK")  # the other one may be the job that this one has continued
+    assert chosen(out, known=replace(saved, resume_path=str(own))).path == str(other)
+
+
 def test_the_record_is_checked_against_the_files(out):
     first, second, third = (out / f"run/step-{step}.pt" for step in (1, 2, 3))
     run(out, "a", [], first, second)
