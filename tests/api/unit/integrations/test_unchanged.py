@@ -58,7 +58,8 @@ def with_lightning(folder, is_elastic, dies_at, length=lambda _: 16, devices=lam
 
     class Model(LightningModule):
         def training_step(self, x, _):
-            ours = (self.trainer.callbacks[:-1], vars(self.trainer.fit_loop.epoch_loop).get("on_run_start"))
+            added = [callback for callback in self.trainer.callbacks if callback not in own]
+            ours = (added, vars(self.trainer.fit_loop.epoch_loop).get("on_run_start"))
             assert b"rdzv." not in bytes(ForkingPickler.dumps(ours)), "a loader's new process may lack our package"
             return loss_of(self, x, self.global_step, dies_at)
 
@@ -72,6 +73,7 @@ def with_lightning(folder, is_elastic, dies_at, length=lambda _: 16, devices=lam
     trainer = Trainer(
         strategy="ddp", accelerator="cpu", devices=devices(size), max_epochs=2, accumulate_grad_batches=2, logger=False,
         callbacks=[ModelCheckpoint(folder, every_n_train_steps=1, save_last=True)], enable_progress_bar=False,
+        enable_model_summary=False,
     )  # fmt: skip
     own = list(trainer.callbacks)
     loader = torch.utils.data.DataLoader(torch.randn(SAMPLES, 3), batch_size=2, shuffle=True)
@@ -82,9 +84,10 @@ def with_lightning(folder, is_elastic, dies_at, length=lambda _: 16, devices=lam
 
 
 def with_accelerate(_folder, is_elastic, _dies_at, saves_at, **options):
-    from accelerate import Accelerator
+    from accelerate import Accelerator, DataLoaderConfiguration
 
-    accelerator, loader = Accelerator(cpu=True, **options), torch.utils.data.DataLoader(range(8), batch_size=2)
+    accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(**options))
+    loader = torch.utils.data.DataLoader(range(8), batch_size=2)
     loader = (hooks.prepare_elastic if is_elastic else hooks.prepare)(Accelerator.prepare, accelerator, loader)
     for step, _ in enumerate(loader):
         for listener in observer.before_saves.values() if step == saves_at else ():
@@ -122,7 +125,7 @@ class Job:
         try:
             weight = train()
         except WorldSizeError as error:
-            logging.getLogger("rdzv").error("%s", error)
+            logging.getLogger("rdzv").warning("%s", error)
             os._exit(REFUSED)
         if rank == 0:
             self.folder.with_suffix(".weight").write_bytes(pickle.dumps(weight.tolist()))
@@ -130,7 +133,7 @@ class Job:
 
     @property
     def weight(self):
-        return torch.tensor(pickle.loads(self.folder.with_suffix(".weight").read_bytes()))  # noqa: S301
+        return torch.tensor(pickle.loads(self.folder.with_suffix(".weight").read_bytes()))
 
 
 @pytest.fixture
