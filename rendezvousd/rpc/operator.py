@@ -15,7 +15,7 @@ from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLe
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import NodeUid
-from rendezvousd.core.scaling import decisions
+from rendezvousd.core.scaling import decisions, same_training
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
@@ -134,7 +134,7 @@ class OperatorService:
             if (changed.target_nodes or most) < len(job.lineup.roles):
                 raise BadRequest(f"this job needs a node for each of its {len(job.lineup.roles)} roles")
             check_shape(replace(spec, min_nodes=least, max_nodes=most, target_nodes=changed.target_nodes))
-            _check_training(job, changed)
+            same_training.check_training(job, changed)
             await engine.apply(request.run_id, changed)
             is_kept = engine.shared is not None or decisions.are_kept(engine.job_entry(request.run_id).job)
             return pb.SetOptionsReply(ends_with_daemon=not is_kept, knows_same_training=True)
@@ -264,19 +264,6 @@ def _names(job: Job) -> str:
     more = len(job.nodes) - len(shown)
     names = ", ".join(cut(name, NAME_SHOWN_MAX, one_line=True) for name in shown)
     return f"{names} and {more} more (GetJob has all)" if more else names or "none"
-
-
-def _check_training(job: Job, changed: OptionsChanged) -> None:
-    """Raises BadRequest for new sizes at which the job would only wait, because its trainer refuses them."""
-    sizes = range(changed.min_nodes, (changed.target_nodes or changed.max_nodes) + 1)
-    is_new = sizes != range(job.spec.min_nodes, job.spec.wanted_nodes + 1)
-    is_followed = job.round is not None and job.round.same_training and changed.same_training is not False
-    if is_new and is_followed and job.node_counts and not any(count in sizes for count in job.node_counts):
-        counts = ", ".join(map(str, job.node_counts))
-        raise BadRequest(
-            f"the trainer can keep its training only with these numbers of nodes: {counts}; "
-            "after `rdzvctl set` with same_training=0 it takes any size, and may skip or repeat samples"
-        )
 
 
 def _grace_s(request: pb.RemoveNodeRequest | pb.RestartRequest | pb.SetOptionsRequest) -> float:

@@ -18,7 +18,6 @@ from typing import Any
 
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.integrations import keeper
-from rdzv.integrations.global_batch import WorldSizeError
 from rdzv.page.counting import import_for_hook
 from rdzv.page.layout import Word
 
@@ -30,14 +29,13 @@ def _follow(framework: str, is_elastic: bool, stock: Callable[..., Any], /, *arg
     with ExitStack() as stack:
         _trainers.append(framework)
         stack.callback(_trainers.pop)
+        stack.enter_context(keeper.own_holds())
         try:
             module = import_for_hook(f"rdzv.integrations.{framework}.default")
             call = stack.enter_context(module.following(stock, args, named, is_elastic=is_elastic))
-        except WorldSizeError:
-            raise
         except Exception as error:  # noqa: BLE001  the script must not fail because of us
             log_swallowed()
-            keeper.hold_size(keeper.cannot_follow(error), is_elastic=is_elastic)
+            keeper.give_up(error, is_elastic=is_elastic)
             call = stock
         return call(*args, **named)
 
@@ -48,7 +46,7 @@ def _prepare(is_elastic: bool, stock: Callable[..., Any], accelerator: Any, /, *
     keeps_batch = getattr(accelerator, "split_batches", False) or keeper.read(Word.HAS_QUOTIENT)
 
     def is_within_epoch() -> bool:
-        if _trainers or "rdzv.api.samples.sampler" in sys.modules:
+        if "rdzv.api.samples.sampler" in sys.modules:
             return False
         return any(not getattr(loader, "end_of_dataloader", True) for loader in state.dataloader_references)
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from multiprocessing.reduction import ForkingPickler
 from types import SimpleNamespace
@@ -77,12 +79,20 @@ def request(multiple_of: int, divisor_of: int) -> None:
 
 
 def refuse(size: int, why: str) -> NoReturn:
-    """Ask for a round of this world size in place of the present one. Raises WorldSizeError."""
+    """Ask for a round of this world size in place of the present one, and end this process."""
     request(size, size)
+    _exit(f"rdzv: this training cannot continue with {world_size()} in place of {size} workers, because {why}.")
+
+
+def _exit(text: str) -> NoReturn:
+    """An exception would reach the script's handlers, which may train again from step 0, or save a final model."""
     _write({Word.REFUSES_SIZE: 1})
-    raise WorldSizeError(
-        f"rdzv: this training cannot continue with {world_size()} in place of {size} workers, because {why}. {ADVICE}"
-    )
+    with suppress(Exception):  # the script may have replaced them
+        sys.stdout.flush()
+        sys.stderr.flush()
+    with suppress(OSError):
+        os.write(2, f"\n{WorldSizeError.__name__}: {text} {ADVICE}\n".encode(errors="replace"))
+    os._exit(1)
 
 
 def hide_from_children(*kinds: type) -> None:
@@ -96,14 +106,29 @@ def hide_from_children(*kinds: type) -> None:
         ForkingPickler.register(kind, placeholder)
 
 
-def cannot_follow(error: Exception) -> str:
-    """Return the reason for `hold_size` after an error in our own code."""
-    return f"rdzvrun cannot follow its trainer ({type(error).__name__}: {error})"[:200]
+def give_up(error: Exception, *, is_elastic: bool) -> None:
+    """Keep the size of the job after an error in our own code, which leaves the stock trainer."""
+    why = f"rdzvrun cannot follow its trainer ({type(error).__name__}: {error})"[:100]
+    if is_elastic and (size := last_note().world_size) not in (0, world_size()):
+        refuse(size, why)
+    hold_size(why, is_elastic=is_elastic)
+
+
+@contextmanager
+def own_holds() -> Iterator[None]:
+    """Let only a `hold_size` of this block apply in it, and none of those afterwards."""
+    outer = observer.before_saves.pop(__name__, None)
+    try:
+        yield
+    finally:
+        observer.before_saves.pop(__name__, None)
+        if outer is not None:
+            observer.before_saves[__name__] = outer
 
 
 def hold_size(why: str, *, is_elastic: bool, applies: Callable[[], bool] = lambda: True) -> None:
-    """Keep the size of the job from the first save on for which `applies` is true. Raises WorldSizeError if the job has
-    had such a save at another size."""
+    """Keep the size of the job from the first save on for which `applies` is true. Refuse the present size if the job
+    has had such a save at another one."""
     is_first = True
 
     def hold() -> None:
@@ -142,7 +167,7 @@ class Keeper:
     def choose(
         self, before: Batch | None, now: Batch, fixed: Fixed, steps_with: Callable[[Batch], int] | None, replica: int
     ) -> Batch:
-        """Return the numbers with which the trainer trains, as `world_size.keep` does. Raises WorldSizeError."""
+        """Return the numbers with which the trainer trains, as `world_size.keep` does, or refuse this size."""
         self._fixed, self._replica = fixed, replica
         if before is None:
             return now
@@ -156,11 +181,11 @@ class Keeper:
             if not self.is_elastic:
                 return now
             self._request(before)
-            _write({Word.REFUSES_SIZE: 1})
-            raise WorldSizeError(f"{error} {ADVICE}") from None
+            _exit(str(error))
 
     def begin(self, batch: Batch, plan: Mapping[str, float], *, resumes: bool) -> None:
-        """Call this before the first update. Raises WorldSizeError."""
+        """Call this before the first update. It may refuse this size."""
+        plan = {**plan, "epoch": batch.steps} if batch.steps else plan
         now = self._training = Training(batch=batch, job=_job(), plan=plan)
         if not self.is_elastic:
             return

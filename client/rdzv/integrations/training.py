@@ -15,6 +15,7 @@ from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, kept
 # The keys of a plan, which checkpoints have, and their meaning for people.
 PARTS = {
     "steps": "number of steps",
+    "epoch": "number of steps in an epoch",
     "warmup": "warm-up",
     "rate": "learning rate",
     "schedule": "schedule",
@@ -87,7 +88,7 @@ def can_keep(batch: Batch, workers: int, fixed: Fixed) -> bool:
 
 def with_norms(fixed: Fixed, model: Any) -> Fixed:
     """Return `fixed` with the limits of a model that normalises over its batch."""
-    kinds = {kind.__name__ for layer in model.modules() if layer.training for kind in type(layer).__mro__}
+    kinds = {kind.__name__ for layer in model.modules() for kind in type(layer).__mro__}
     if "SyncBatchNorm" in kinds:
         return replace(fixed, workers="its SyncBatchNorm depends on the number of workers")
     return (

@@ -117,6 +117,8 @@ def begins_again(job: Job) -> bool:
     answers, change = _at_stake(job), job.scaling.change
     if answers is None or change is None or not change.grows or answers.saving:
         return False
+    if job.scaling.checkpoints.newest is not None:  # the script has saved beside its trainer
+        return False
     trained_s = job.failures.streak.trained_s + change.asked_at - answers.since_at
     return len(answers.beginning) == len(answers.answering) and trained_s < YOUNG_S
 

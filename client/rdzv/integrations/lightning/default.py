@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 
 from rdzv.compat import patching
-from rdzv.compat.swallowed import suppress
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.integrations import keeper
 from rdzv.integrations.global_batch import Batch, Fixed
 from rdzv.integrations.lightning import RendezvousCallback
@@ -46,7 +46,6 @@ def _has_public_callback(trainer: Any) -> bool:
 
 
 def _keep_training(stack: ExitStack, trainer: Any, package: str, *, is_elastic: bool) -> None:
-    """Raises WorldSizeError."""
     if getattr(trainer.strategy.launcher, "_start_method", None):
         return  # it trains in new processes
     if is_elastic:
@@ -63,7 +62,7 @@ def _keep_training(stack: ExitStack, trainer: Any, package: str, *, is_elastic: 
 
 
 def _check_nodes(trainer: Any) -> None:
-    """Raises WorldSizeError if the trainer would reject this size, or would let each node train alone."""
+    """Refuse this size if the trainer would reject it, or would let each node train alone."""
     size = trainer.num_nodes * trainer.num_devices
     if size == keeper.world_size():
         return
@@ -74,6 +73,18 @@ def _check_nodes(trainer: Any) -> None:
 
 
 class _Batch(FitBatch):
+    def __init__(self, trainer: Any, ours: keeper.Keeper) -> None:
+        super().__init__(trainer, ours.choose)
+        self._is_elastic = ours.is_elastic
+
+    def _adapt(self, loader: Any) -> Any:
+        try:
+            return super()._adapt(loader)
+        except Exception as error:  # noqa: BLE001  if the script is at fault, Lightning raises it again
+            log_swallowed()
+            keeper.give_up(error, is_elastic=self._is_elastic)
+            return loader
+
     def _what_is_fixed(self, loader: Any, *, is_known: bool) -> Fixed:
         """Return what cannot change without a change of the training. The user of the callback accepts more."""
         fixed = with_norms(super()._what_is_fixed(loader, is_known=is_known), self._trainer.lightning_module)
@@ -114,7 +125,7 @@ class Fit(FitParts):
             self.teardown()
 
     def _make_parts(self, trainer: Any) -> tuple[FitBatch, FitSteps]:
-        return _Batch(trainer, self._keeper.choose), FitSteps(trainer, lambda: None)
+        return _Batch(trainer, self._keeper), FitSteps(trainer, lambda: None)
 
     def setup(self, trainer: Any, pl_module: Any = None, stage: str = "fit") -> None:
         if _has_public_callback(trainer):  # from the module's `configure_callbacks`
@@ -140,7 +151,6 @@ class Fit(FitParts):
         return stock(connector, *args, **named)
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        """Raises WorldSizeError."""
         super().on_train_start(trainer)
         if batch := self.state_dict().get("batch"):
             self._begin(Batch.from_json(batch))

@@ -68,7 +68,6 @@ class _Train:
     """One call of `train()`. In a job of fixed size it changes nothing, unless it continues a training of ours."""
 
     def __init__(self, trainer: Any, checkpoint: str | None, *, is_elastic: bool) -> None:
-        """Raises WorldSizeError."""
         self._trainer, self._checkpoint, args = trainer, checkpoint, trainer.args
         self._keeper = keeper.Keeper(is_elastic=is_elastic, is_first_rank=args.process_index == 0)
         self._batch: GlobalBatch | None = None
@@ -89,7 +88,7 @@ class _Train:
         NAMES.wrap(stack, self._trainer, "_save_checkpoint", self._save)
 
     def _begin(self, stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-        """The trainer has read its checkpoint, and made its schedule. Raises WorldSizeError."""
+        """The trainer has read its checkpoint, and made its schedule."""
         trainer, saved = self._trainer, self._keeper.saved
         batch = self._own if self._batch is None else self._batch.batch
         self._keeper.begin(batch, _plan_of(trainer), resumes=self._checkpoint is not None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
 import multiprocessing
@@ -15,7 +16,6 @@ import torch
 
 from rdzv.api.checkpoints import observer
 from rdzv.integrations import hooks
-from rdzv.integrations.global_batch import WorldSizeError
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page.layout import PATH, Word
 from tests.support.ports import free_port
@@ -23,7 +23,8 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 FORK = multiprocessing.get_context("fork")
-REFUSED, KILLED = 7, 9
+KILLED = 9
+REFUSED = "refused"
 SAMPLES = 32
 
 
@@ -103,7 +104,7 @@ class Job:
         folder.mkdir()
 
     def run(self, size, *, is_elastic=True, dies_at=None, **more):
-        """Run a round, and return the exit code of rank 0."""
+        """Run a round, and return the exit code of rank 0, or REFUSED."""
         paths, port = self.pages.open(os.urandom(4).hex(), size), free_port()
         for page in self.pages.of_workers.values():
             page.words[Word.ELASTIC_NODES] = 4 * is_elastic
@@ -114,19 +115,21 @@ class Job:
         for rank in ranks:
             rank.join()
         self.lines = self.folder.with_suffix(".0").read_text()
-        return ranks[0].exitcode
+        return REFUSED if ranks[0].exitcode == 1 and self.pages.any_has(Word.REFUSES_SIZE) else ranks[0].exitcode
 
     def _rank(self, train, rank, size, port, page):
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE="1")
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="job", GROUP_RANK="0")
         os.environ.update({PATH: page, "RENDEZVOUSD_JOB_UID": self.uid})
-        logging.getLogger("rdzv").addHandler(logging.FileHandler(self.folder.with_suffix(f".{rank}"), "w"))
+        self.folder.with_suffix(f".{rank}").write_text("")
+        logging.getLogger("rdzv").addHandler(handler := logging.FileHandler(self.folder.with_suffix(f".{rank}")))
+        os.dup2(handler.stream.fileno(), 2)
         torch.manual_seed(0)
         try:
             weight = train()
-        except WorldSizeError as error:
-            logging.getLogger("rdzv").warning("%s", error)
-            os._exit(REFUSED)
+        except BaseException:  # a refusal must not get here
+            logging.getLogger("rdzv").exception("the script has got an exception")
+            os._exit(2)
         if rank == 0:
             self.folder.with_suffix(".weight").write_bytes(pickle.dumps(weight.tolist()))
         os._exit(0)
@@ -138,6 +141,8 @@ class Job:
 
 @pytest.fixture
 def job_of(tmp_path):
+    for name in ("torch._dynamo", "transformers.trainer", "pytorch_lightning"):  # each rank would import these
+        importlib.import_module(name)
     jobs = []
 
     def make(train):
@@ -160,7 +165,7 @@ def has_record(job):
 def test_a_job_that_is_scaled_and_requeued_ends_with_the_weights_of_a_constant_size(job_of, train):
     steady, job = job_of(train), job_of(train)
     assert steady.run(1, is_elastic=False) == 0
-    assert (has_record(steady), steady.pages.world_sizes(), steady.lines) == (False, None, "")
+    assert (has_record(steady), steady.pages.world_sizes(), "rdzv" in steady.lines) == (False, None, False)
     assert not steady.pages.of_workers[0].reports, "the rules for hangs would change"
     assert job.run(1, is_elastic=False, dies_at=3) == KILLED
     assert job.run(2, dies_at=10) == KILLED
@@ -203,11 +208,12 @@ def test_a_size_that_would_change_the_training_is_refused_before_its_first_updat
     assert "same_training=0" in job.lines
 
 
-def test_an_error_in_our_set_up_leaves_the_stock_trainer(job_of, monkeypatch):
-    monkeypatch.setattr("rdzv.integrations.transformers.default.fixed_in", lambda _: 1 / 0)
-    job = job_of(with_transformers)
+@pytest.mark.parametrize(("train", "folder"), [(with_transformers, "transformers"), (with_lightning, "lightning")])
+def test_an_error_in_our_set_up_leaves_the_stock_trainer(job_of, monkeypatch, train, folder):
+    job = job_of(train)
+    monkeypatch.setattr(f"rdzv.integrations.{folder}.default.with_norms", lambda *_: 1 / 0)
     assert job.run(1) == 0
-    assert not has_record(job)
+    assert job.pages.world_sizes() is None
 
 
 @pytest.mark.parametrize(

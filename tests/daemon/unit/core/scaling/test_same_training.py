@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Grow
+from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.events import OptionsChanged, RestartRequested
+from rendezvousd.core.scaling.same_training import check_training
 from rendezvousd.core.status.explain import about
 from tests.support.job_sim import JobSim, failure
 from tests.support.work import work_with
@@ -103,3 +107,12 @@ def test_unequal_nodes_whose_trainer_refuses_their_size_use_no_restart():
     reports(sim, a, world_sizes=(1, 8, True))
     sim.exchange()
     assert sim.roster() == ["a"]
+
+
+def test_an_operator_cannot_scale_a_job_to_sizes_at_which_it_would_only_wait():
+    sim, nodes = running("1:4", "a", "b")
+    reports(sim, *nodes, world_sizes=(1, 4 * sim.round.master.slots, False))
+    change = partial(OptionsChanged, by="alice", reason="", max_restarts=3)
+    check_training(sim.job, change(min_nodes=3, max_nodes=4))
+    with pytest.raises(BadRequest, match=r"1, 2, 4; .* same_training=0"):
+        check_training(sim.job, change(min_nodes=3, max_nodes=3))
