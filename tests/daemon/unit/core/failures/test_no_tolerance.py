@@ -90,12 +90,14 @@ def test_no_tolerance_a_removed_node_is_no_loss():
     assert sim.job.ending is None
 
 
-def test_no_tolerance_a_node_that_has_succeeded_is_no_loss():
+@pytest.mark.parametrize("lose", [JobSim.kill, leave])
+def test_no_tolerance_a_node_that_has_succeeded_is_no_loss(lose):
     sim = JobSim("2", max_restarts=0)
     a, b = join(sim, "ab", ends_with_loss=True)
     b.finish()
     sim.exchange()
-    sim.kill(b)
+    lose(sim, b)
+    sim.exchange()
     a.finish()
     sim.exchange()
     assert sim.ending.exit_code == 0
