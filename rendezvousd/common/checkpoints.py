@@ -152,6 +152,31 @@ class Unsaved(Struct, frozen=True, kw_only=True):
     stop_s: int = 0  # --shutdown-timeout
     notice_s: int = 0  # until its host is taken away; 0: it has no such notice
     begins_again: bool = False  # its trainer has neither resumed nor saved
+    can_save: bool = False  # its workers would follow a RequestedSave
+    has_handler: bool = False  # the script handles SIGTERM
+
+
+class RequestedSave(Struct, frozen=True, kw_only=True):
+    """The daemon's request that all workers save a checkpoint of their trainer after the same step."""
+
+    id: int
+    call: int = 0  # the greatest one that the members have promised; 0: some have not
+    keeps: bool = False  # no later save may remove this checkpoint
+    is_over: bool = False
+    path: str = ""
+    refusal: str = ""  # with `is_over`: why nothing was saved, for people
+
+
+class SaveProgress(Struct, frozen=True, kw_only=True):
+    """How far the workers of one node are in a RequestedSave."""
+
+    id: int = 0
+    call: int = 0  # counts the steps at which they can save. None passes this one without the daemon's word
+    save_ms: int = 0  # that the last save has taken; 0: unknown
+    is_done: bool = False
+    path: str = ""
+    refusal: str = ""  # why they do not save, for people
+    signals: int = 0  # grows when the node wants a RequestedSave
 
 
 def comes_too_late(interval_s: float | None, unsaved_s: float, wait_s: float) -> bool:

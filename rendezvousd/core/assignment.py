@@ -17,7 +17,7 @@ from rendezvousd.core.membership.node import Departure, Node, NodeUid
 from rendezvousd.core.membership.state import Ending, Seat
 from rendezvousd.core.rescue import rescue, shards
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import growth, saves
+from rendezvousd.core.scaling import growth, save_requests, saves
 
 
 class Assigned(Struct, frozen=True):
@@ -138,6 +138,7 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
         # A guard may wait for it.
         job.scaling.checkpoints.opened_round if not job.spec.max_restarts or job.scaling.checkpoints.resume_path else 0,
         saves.save_moves(job),
+        save_requests.order_of(job),
         plan,
         job.retry_at,
         job.scaling.decisions.number,

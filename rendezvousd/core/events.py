@@ -65,6 +65,14 @@ class RestartRequested(Struct, frozen=True, kw_only=True):
     grace_s: float = 0.0  # as in NodeRemoved
 
 
+class SaveRequested(Struct, frozen=True, kw_only=True):
+    """An operator asks for a checkpoint. With `stops`, all nodes are drained after it."""
+
+    by: str
+    reason: str
+    stops: bool = False
+
+
 class CloseRequested(Struct, frozen=True, kw_only=True):
     """An operator ends the job. With `success`, its nodes exit with 0."""
 
@@ -109,6 +117,7 @@ Event: TypeAlias = (
     | PulseTaken
     | NodeRemoved
     | RestartRequested
+    | SaveRequested
     | CloseRequested
     | OptionsChanged
     | StacksRequested

@@ -23,6 +23,7 @@ from rendezvousd.core.events import (
     OptionsChanged,
     PulseTaken,
     RestartRequested,
+    SaveRequested,
     StacksRequested,
     StoreFilled,
     StoreFoundEmpty,
@@ -49,7 +50,16 @@ from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, Node, NodeReport
 from rendezvousd.core.membership.state import Ending
 from rendezvousd.core.rescue import partners, rescue, shards
-from rendezvousd.core.scaling import decisions, drains, growth, operator_options, resize, same_training, sizes
+from rendezvousd.core.scaling import (
+    decisions,
+    drains,
+    growth,
+    operator_options,
+    resize,
+    same_training,
+    save_requests,
+    sizes,
+)
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import notifier
 from rendezvousd.core.store import store_loss
@@ -74,6 +84,8 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
             job = _remove(job, event, limits, now)
         case RestartRequested():
             job = _restart(job, event, now)
+        case SaveRequested():
+            job = _save(job, event, limits, now)
         case CloseRequested():
             job = _close(job, event, now)
         case OptionsChanged():
@@ -134,6 +146,7 @@ def _stop_round(job: Job, limits: Limits, now: float) -> Job:
     """
     job = silence.review_hang(job, hang_checks.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = notifier.settle(job)  # its loss may end a job that is being drained
+    job = save_requests.settle(job, now)  # the stop waits for it
     job = drains.advance(rescue.settle(job), limits, now)
     job = all_lost.release(all_lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
@@ -182,7 +195,7 @@ def _begin_round(job: Job, now: float) -> Job:
     This comes last, because every phase above can free a seat, bar a node or end a wait.
     """
     job = growth.note_waiting(job, now)
-    job = resize.settle(job, now)
+    job = save_requests.settle(resize.settle(job, now), now)
     job = worker_lease.drop_expired(job, now)
     job = verdicts.end_pause(job, now)
     job = sealing.note_enough(job, now)
@@ -223,6 +236,7 @@ def wakes_at(job: Job) -> float | None:
         job.scan_at,
         recover.due_at(job),
         drains.wakes_at(job),
+        save_requests.due_at(job),
         ending.too_few_due_at(job),
         giving_up.apart_due_at(job),
         resize.due_at(job),
@@ -254,6 +268,13 @@ def _restart(job: Job, event: RestartRequested, now: float) -> Job:
     text = f"{event.by} asked for a restart" + (f": {event.reason}" if event.reason else "")
     cause = Cause(kind=CauseKind.RESTART_REQUESTED, at=now, text=text)
     return drains.want_or_break(job, cause, event.grace_s, now)
+
+
+def _save(job: Job, event: SaveRequested, limits: Limits, now: float) -> Job:
+    if not event.stops:
+        return save_requests.ask(job, now, keeps=True)
+    gone = Departure(by=event.by, reason=event.reason, exit_code=DRAINED, removed=True)
+    return drains.drain_all(job, gone, limits, now)
 
 
 def _close(job: Job, event: CloseRequested, now: float) -> Job:

@@ -18,7 +18,7 @@ from rendezvousd.core.membership.counts import update_node
 from rendezvousd.core.membership.node import Departure, Node, NodeReport, WorkerGroupStatus
 from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.rescue import releases, rescued, shards, trainings
-from rendezvousd.core.scaling import decisions, drains, global_batch, resize, same_training, saves
+from rendezvousd.core.scaling import decisions, drains, global_batch, resize, same_training, save_requests, saves
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import going_back, notifier
 from rendezvousd.core.work import Work
@@ -120,6 +120,9 @@ def _apply_work(job: Job, node: Node, before: Work | None, now: float) -> Job:
     if group is None or round_ is None:
         return job
     job = trainings.note_rescue_from(job, work)
+    job = save_requests.note(
+        job, node, work.for_scaling.save_progress, (before or Work()).for_scaling.save_progress, now
+    )
     if node.overdue and work.rescues:  # it is late, and may have the only copy of its step
         job = node_loss.wait_again(job, replace(node, overdue=False), now)
     if work.for_scaling.world_sizes is not None and not same_training.is_ended(job, round_):

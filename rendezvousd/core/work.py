@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, SaveProgress, Unsaved
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescueState
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
@@ -52,6 +52,7 @@ class ScalingWork(Struct, frozen=True, kw_only=True):
     checkpoints: Checkpoints = NO_CHECKPOINTS  # unless this daemon has sent the same
     unsaved: Unsaved | None = None  # while the daemon asks, or wants an agreed stop; None: no save is worth a wait
     is_saving: bool = False  # a save of its workers moves, and may need those of other nodes
+    save_progress: SaveProgress = SaveProgress()
     decisions: Decisions = Decisions()  # as an earlier daemon has sent them
 
 

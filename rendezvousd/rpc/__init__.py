@@ -26,6 +26,7 @@ views.py             jobs as people and tools see them
 events.py            WatchEvents
 logs.py              GetLogs and SendLogs
 profiles.py          GetProfile and SendProfile
+saving.py            the result of Save
 stacks.py            GetStacks
 startups.py          GetStartups
 daemon_info.py       GetDaemon

@@ -17,7 +17,7 @@ from rendezvousd.core.persistence.memo import from_memo
 from rendezvousd.core.work import DiagnosisWork, FailuresWork, Reached, RescueWork, ScalingWork, StatusWork, Work
 from rendezvousd.rpc.bounds import DURATION_MAX_S, NUMBER_MAX, SLOTS_MAX, bounded_struct, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import read_checkpoints, read_decisions, read_pauses, read_unsaved
+from rendezvousd.v1.values import read_checkpoints, read_decisions, read_pauses, read_save_progress, read_unsaved
 
 RESCUE_BYTES = 1024  # it has a path
 BUSY_BYTES = 256
@@ -73,6 +73,7 @@ def _common_work(it: pb.Work) -> Work:
             else _IDLE.for_scaling.checkpoints,
             unsaved=read_unsaved(it),
             is_saving=it.is_saving,
+            save_progress=read_save_progress(it.save_progress),
         ),
         for_status=StatusWork(
             reached=reached if it.HasField("reached") else None,

@@ -12,12 +12,13 @@ from msgspec.structs import replace
 
 from rendezvousd.common.accounts import LISTED_MAX
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning, NotStored
-from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
+from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested, SaveRequested
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.node import NodeUid
-from rendezvousd.core.scaling import decisions, same_training
+from rendezvousd.core.scaling import decisions, same_training, saves
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
+from rendezvousd.rpc import saving
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
 from rendezvousd.rpc.own_jobs import CALLER, summary_for
 from rendezvousd.rpc.permissions import may_see
@@ -33,7 +34,7 @@ from rendezvousd.v1.accounts import summary_pb, whole_pb
 log = logging.getLogger(__name__)
 
 ChangeRequest: TypeAlias = (
-    pb.LeaveRequest | pb.RemoveNodeRequest | pb.RestartRequest | pb.CloseRequest | pb.SetOptionsRequest
+    pb.LeaveRequest | pb.RemoveNodeRequest | pb.RestartRequest | pb.SaveRequest | pb.CloseRequest | pb.SetOptionsRequest
 )
 
 # Watchers of one job at a time. Each receives a view of all nodes after every change.
@@ -99,6 +100,26 @@ class OperatorService:
             )
             await engine.apply(request.run_id, asked)
             return pb.RestartReply()
+
+    async def save(self, request: pb.SaveRequest, context: Context) -> pb.SaveReply:
+        async with refusals(context):
+            engine = self._leader_gate.engine
+            job = engine.job_entry(request.run_id).job
+            if request.ticket:
+                return await saving.result(engine, request, request.ticket)
+            if job.running is None:
+                raise NotRunning(f"job {request.run_id!r} has no running round, so no worker can save")
+            if not request.stop and saves.pending_request(job) is not None:
+                return pb.SaveReply()
+            _log_call(context, "Save", request)
+            asked = SaveRequested(by=_caller(context), reason=_reason(engine, request.reason), stops=request.stop)
+            await engine.apply(request.run_id, asked)
+            if request.stop:
+                return await saving.result(engine, request, job.running.number)
+            began = saves.last_request(engine.job_entry(request.run_id).job)
+            if began is None or not began.order.keeps:  # another request has come first
+                return pb.SaveReply()
+            return await saving.result(engine, request, began.order.id)
 
     async def close(self, request: pb.CloseRequest, context: Context) -> pb.CloseReply:
         async with refusals(context):

@@ -22,12 +22,20 @@ from rendezvousd.core.membership.node import Departure, Failure
 from rendezvousd.core.membership.state import Ending, Seat
 from rendezvousd.core.rescue import shards
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import saves, sizes
+from rendezvousd.core.scaling import save_requests, saves, sizes
 from rendezvousd.core.status import notifier
 from rendezvousd.core.status.explain import getting_ready
 from rendezvousd.core.status.going_back import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, checkpoints_pb, decisions_pb, pauses_pb
+from rendezvousd.v1.values import (
+    OUTCOME_NUMBERS,
+    WAIT_NUMBERS,
+    alerts_pb,
+    checkpoints_pb,
+    decisions_pb,
+    pauses_pb,
+    requested_save_pb,
+)
 
 CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
@@ -136,6 +144,8 @@ def add_work(message: pb.DesiredState, job: Job) -> None:
     """Add what all nodes must know of the job's work."""
     if job.scaling.change is not None:
         message.work.asks = True
+    if (order := save_requests.order_of(job)) is not None:
+        message.work.requested_save.CopyFrom(requested_save_pb(order))
     if job.counts.holders:
         message.work.state_is_held = True
     if (reached := job.status.reached) is not None:

@@ -77,6 +77,7 @@ def handlers(
     operators = {
         "RemoveNode": unary(operator.remove_node, pb.RemoveNodeRequest, pb.RemoveNodeReply),
         "Restart": unary(operator.restart, pb.RestartRequest, pb.RestartReply),
+        "Save": unary(operator.save, pb.SaveRequest, pb.SaveReply),
         "Close": unary(operator.close, pb.CloseRequest, pb.CloseReply),
         "SetOptions": unary(operator.set_options, pb.SetOptionsRequest, pb.SetOptionsReply),
         "Cordon": unary(operator.cordon, pb.CordonRequest, pb.CordonReply),

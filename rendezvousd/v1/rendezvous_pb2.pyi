@@ -1212,6 +1212,7 @@ class Work(google.protobuf.message.Message):
     LATE_ROUND_FIELD_NUMBER: builtins.int
     HAS_LINK_FIELD_NUMBER: builtins.int
     FOLLOWS_TRAINERS_FIELD_NUMBER: builtins.int
+    SAVE_PROGRESS_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -1318,6 +1319,10 @@ class Work(google.protobuf.message.Message):
     def program(self) -> global___Program:
         """absent: its script is compared with no other"""
 
+    @property
+    def save_progress(self) -> global___SaveProgress:
+        """of the workers of `worker_group`"""
+
     def __init__(
         self,
         *,
@@ -1356,9 +1361,10 @@ class Work(google.protobuf.message.Message):
         late_round: builtins.int = ...,
         has_link: builtins.bool = ...,
         follows_trainers: builtins.bool = ...,
+        save_progress: global___SaveProgress | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "follows_trainers", b"follows_trainers", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "is_saving", b"is_saving", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "save_progress", b"save_progress", "service", b"service", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "checkpoints", b"checkpoints", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "follows_trainers", b"follows_trainers", "has_link", b"has_link", "has_shards", b"has_shards", "holds_state", b"holds_state", "is_saving", b"is_saving", "late_round", b"late_round", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "program", b"program", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "save_progress", b"save_progress", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "unsaved", b"unsaved", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1530,6 +1536,8 @@ class Unsaved(google.protobuf.message.Message):
     STOP_S_FIELD_NUMBER: builtins.int
     NOTICE_S_FIELD_NUMBER: builtins.int
     BEGINS_AGAIN_FIELD_NUMBER: builtins.int
+    CAN_SAVE_FIELD_NUMBER: builtins.int
+    HAS_HANDLER_FIELD_NUMBER: builtins.int
     steps: builtins.int
     seconds: builtins.int
     """since the last checkpoint of this node, or since the first step of its round"""
@@ -1544,6 +1552,10 @@ class Unsaved(google.protobuf.message.Message):
     """until its host is taken away; 0: it has no such notice"""
     begins_again: builtins.bool
     """its trainer has neither resumed nor saved, so a larger round may choose another batch"""
+    can_save: builtins.bool
+    """its workers would follow a RequestedSave"""
+    has_handler: builtins.bool
+    """the script handles SIGTERM"""
     def __init__(
         self,
         *,
@@ -1555,10 +1567,87 @@ class Unsaved(google.protobuf.message.Message):
         stop_s: builtins.int = ...,
         notice_s: builtins.int = ...,
         begins_again: builtins.bool = ...,
+        can_save: builtins.bool = ...,
+        has_handler: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["begins_again", b"begins_again", "cannot_wait", b"cannot_wait", "is_saved", b"is_saved", "is_saving", b"is_saving", "notice_s", b"notice_s", "seconds", b"seconds", "steps", b"steps", "stop_s", b"stop_s"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["begins_again", b"begins_again", "can_save", b"can_save", "cannot_wait", b"cannot_wait", "has_handler", b"has_handler", "is_saved", b"is_saved", "is_saving", b"is_saving", "notice_s", b"notice_s", "seconds", b"seconds", "steps", b"steps", "stop_s", b"stop_s"]) -> None: ...
 
 global___Unsaved = Unsaved
+
+@typing.final
+class RequestedSave(google.protobuf.message.Message):
+    """Save a checkpoint of the script, on all nodes after the same step, and train on. Reply with a SaveProgress."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    CALL_FIELD_NUMBER: builtins.int
+    KEEPS_FIELD_NUMBER: builtins.int
+    IS_OVER_FIELD_NUMBER: builtins.int
+    PATH_FIELD_NUMBER: builtins.int
+    REFUSAL_FIELD_NUMBER: builtins.int
+    id: builtins.int
+    call: builtins.int
+    """the greatest one that the members have promised; 0: some have not"""
+    keeps: builtins.bool
+    """no later save may remove this checkpoint"""
+    is_over: builtins.bool
+    path: builtins.str
+    """written as in Checkpoint"""
+    refusal: builtins.str
+    """with `is_over`: why nothing was saved, for people"""
+    def __init__(
+        self,
+        *,
+        id: builtins.int = ...,
+        call: builtins.int = ...,
+        keeps: builtins.bool = ...,
+        is_over: builtins.bool = ...,
+        path: builtins.str = ...,
+        refusal: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["call", b"call", "id", b"id", "is_over", b"is_over", "keeps", b"keeps", "path", b"path", "refusal", b"refusal"]) -> None: ...
+
+global___RequestedSave = RequestedSave
+
+@typing.final
+class SaveProgress(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    CALL_FIELD_NUMBER: builtins.int
+    SAVE_MS_FIELD_NUMBER: builtins.int
+    IS_DONE_FIELD_NUMBER: builtins.int
+    PATH_FIELD_NUMBER: builtins.int
+    REFUSAL_FIELD_NUMBER: builtins.int
+    SIGNALS_FIELD_NUMBER: builtins.int
+    id: builtins.int
+    """of the RequestedSave"""
+    call: builtins.int
+    """counts the steps at which the workers can save. None passes this one without the daemon's word"""
+    save_ms: builtins.int
+    """that the last save has taken; 0: unknown"""
+    is_done: builtins.bool
+    path: builtins.str
+    """written as in Checkpoint"""
+    refusal: builtins.str
+    """why they do not save, for people"""
+    signals: builtins.int
+    """grows when the node wants a RequestedSave"""
+    def __init__(
+        self,
+        *,
+        id: builtins.int = ...,
+        call: builtins.int = ...,
+        save_ms: builtins.int = ...,
+        is_done: builtins.bool = ...,
+        path: builtins.str = ...,
+        refusal: builtins.str = ...,
+        signals: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["call", b"call", "id", b"id", "is_done", b"is_done", "path", b"path", "refusal", b"refusal", "save_ms", b"save_ms", "signals", b"signals"]) -> None: ...
+
+global___SaveProgress = SaveProgress
 
 @typing.final
 class Recap(google.protobuf.message.Message):
@@ -3272,6 +3361,7 @@ class JobWork(google.protobuf.message.Message):
     AWAITED_SERVICES_FIELD_NUMBER: builtins.int
     CHECKPOINTS_FIELD_NUMBER: builtins.int
     SAVE_MOVES_FIELD_NUMBER: builtins.int
+    REQUESTED_SAVE_FIELD_NUMBER: builtins.int
     AWAITS_SAVE_FIELD_NUMBER: builtins.int
     COMPARES_SCRIPTS_FIELD_NUMBER: builtins.int
     LATE_ROUND_FIELD_NUMBER: builtins.int
@@ -3338,6 +3428,10 @@ class JobWork(google.protobuf.message.Message):
     @property
     def checkpoints(self) -> global___Checkpoints: ...
     @property
+    def requested_save(self) -> global___RequestedSave:
+        """the last one"""
+
+    @property
     def link(self) -> global___Paths:
         """The first node of the active round, if all of its several nodes that train have `Work.has_link`. Keep it for the
         round, unless it is absent while `has_finished_node` is set.
@@ -3370,14 +3464,15 @@ class JobWork(google.protobuf.message.Message):
         awaited_services: builtins.str = ...,
         checkpoints: global___Checkpoints | None = ...,
         save_moves: builtins.bool = ...,
+        requested_save: global___RequestedSave | None = ...,
         awaits_save: builtins.str = ...,
         compares_scripts: builtins.bool = ...,
         late_round: builtins.int = ...,
         link: global___Paths | None = ...,
         store_kept_ms: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "save_moves", b"save_moves", "sizes", b"sizes", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkpoints", b"checkpoints", "decisions", b"decisions", "hosts", b"hosts", "link", b"link", "pauses", b"pauses", "reached", b"reached", "requested_save", b"requested_save", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "awaits_save", b"awaits_save", "can_rescue", b"can_rescue", "checkpoints", b"checkpoints", "compares_scripts", b"compares_scripts", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "late_round", b"late_round", "link", b"link", "pauses", b"pauses", "reached", b"reached", "requested_save", b"requested_save", "rescue", b"rescue", "save_moves", b"save_moves", "sizes", b"sizes", "state_is_held", b"state_is_held", "store_kept_ms", b"store_kept_ms", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -4178,6 +4273,59 @@ class RestartReply(google.protobuf.message.Message):
     ) -> None: ...
 
 global___RestartReply = RestartReply
+
+@typing.final
+class SaveRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    STOP_FIELD_NUMBER: builtins.int
+    TICKET_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    reason: builtins.str
+    stop: builtins.bool
+    """drain all nodes, with a day as their grace"""
+    ticket: builtins.int
+    """of an earlier reply: only wait for that save. 0: ask for a new one"""
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        reason: builtins.str = ...,
+        stop: builtins.bool = ...,
+        ticket: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reason", b"reason", "run_id", b"run_id", "stop", b"stop", "ticket", b"ticket"]) -> None: ...
+
+global___SaveRequest = SaveRequest
+
+@typing.final
+class SaveReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: builtins.int
+    IS_OVER_FIELD_NUMBER: builtins.int
+    PATH_FIELD_NUMBER: builtins.int
+    REFUSAL_FIELD_NUMBER: builtins.int
+    ticket: builtins.int
+    """0: another save is under way, so ask again"""
+    is_over: builtins.bool
+    path: builtins.str
+    """written as in Checkpoint; empty: none is known"""
+    refusal: builtins.str
+    """why nothing was saved, for people"""
+    def __init__(
+        self,
+        *,
+        ticket: builtins.int = ...,
+        is_over: builtins.bool = ...,
+        path: builtins.str = ...,
+        refusal: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_over", b"is_over", "path", b"path", "refusal", b"refusal", "ticket", b"ticket"]) -> None: ...
+
+global___SaveReply = SaveReply
 
 @typing.final
 class CloseRequest(google.protobuf.message.Message):

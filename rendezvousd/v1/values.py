@@ -12,7 +12,16 @@ from collections.abc import Iterable
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
-from rendezvousd.common.checkpoints import KEPT, PATH_CHARS, SERIES_KEPT, Checkpoint, Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import (
+    KEPT,
+    PATH_CHARS,
+    SERIES_KEPT,
+    Checkpoint,
+    Checkpoints,
+    RequestedSave,
+    SaveProgress,
+    Unsaved,
+)
 from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
 from rendezvousd.common.model import (
     Grow,
@@ -202,10 +211,10 @@ def _read_stopped(message: pb.StoppedPause) -> StoppedPause:
 
 def checkpoints_pb(checkpoints: Checkpoints) -> pb.Checkpoints:
     saves = {
-        name: [asdict(it) | {"path": _escaped(it.path)} for it in getattr(checkpoints, name)]
+        name: [asdict(it) | {"path": escaped_path(it.path)} for it in getattr(checkpoints, name)]
         for name in ("saved", "loaded")
     }
-    return pb.Checkpoints(**asdict(checkpoints) | saves | {"resume_path": _escaped(checkpoints.resume_path)})
+    return pb.Checkpoints(**asdict(checkpoints) | saves | {"resume_path": escaped_path(checkpoints.resume_path)})
 
 
 def read_checkpoints(message: pb.Checkpoints) -> Checkpoints:
@@ -214,7 +223,7 @@ def read_checkpoints(message: pb.Checkpoints) -> Checkpoints:
         saved=tuple(map(read_checkpoint, message.saved[:KEPT])),
         opened_round=min(message.opened_round, COUNT_MAX),
         resume_round=min(message.resume_round, COUNT_MAX),
-        resume_path=_unescaped(message.resume_path),
+        resume_path=unescaped_path(message.resume_path),
         resume_is_file=message.resume_is_file,
         resume_origin=message.resume_origin[:PATH_CHARS],
         loaded=tuple(map(read_checkpoint, message.loaded[: 2 * SERIES_KEPT])),
@@ -226,15 +235,15 @@ def read_checkpoint(message: pb.Checkpoint) -> Checkpoint:
     numbers = {name: min(getattr(message, name), COUNT_MAX) for name in counts}
     flags = {name: getattr(message, name) for name in ("is_torn", "lacks_optimizer", "is_spare", "is_shard")}
     step = min(message.step, COUNT_MAX) if message.HasField("step") else None
-    return Checkpoint(path=_unescaped(message.path), step=step, **numbers, **flags)
+    return Checkpoint(path=unescaped_path(message.path), step=step, **numbers, **flags)
 
 
-def _escaped(path: str) -> str:
+def escaped_path(path: str) -> str:
     """A text field needs UTF-8, and no path has a NUL."""
     return re.sub("[\udc80-\udcff]", lambda found: f"\0{ord(found[0]) & 0xFF:x}", path)
 
 
-def _unescaped(text: str) -> str:
+def unescaped_path(text: str) -> str:
     path = re.sub("\0([89a-f][0-9a-f])", lambda found: chr(0xDC00 + int(found[1], 16)), text[: 3 * PATH_CHARS])
     return path[:PATH_CHARS]
 
@@ -248,3 +257,27 @@ def read_unsaved(holder: pb.Work | pb.Progress) -> Unsaved | None:
     if not holder.HasField("unsaved"):
         return None
     return Unsaved(**{name: min(getattr(holder.unsaved, name), COUNT_MAX) for name in Unsaved.__struct_fields__})
+
+
+def requested_save_pb(order: RequestedSave) -> pb.RequestedSave:
+    return pb.RequestedSave(**asdict(order) | {"path": escaped_path(order.path)})
+
+
+def read_requested_save(work: pb.JobWork) -> RequestedSave | None:
+    if not work.HasField("requested_save"):
+        return None
+    fields = {name: getattr(work.requested_save, name) for name in RequestedSave.__struct_fields__}
+    return RequestedSave(**fields | {"path": unescaped_path(fields["path"])})
+
+
+def save_progress_pb(progress: SaveProgress) -> pb.SaveProgress | None:
+    if progress == SaveProgress():
+        return None
+    return pb.SaveProgress(**asdict(progress) | {"path": escaped_path(progress.path)})
+
+
+def read_save_progress(message: pb.SaveProgress) -> SaveProgress:
+    """Return the values of a message, within their limits."""
+    numbers = {name: min(getattr(message, name), COUNT_MAX) for name in ("call", "save_ms", "signals")}
+    path, refusal = unescaped_path(message.path), " ".join(message.refusal[:PATH_CHARS].splitlines())
+    return SaveProgress(id=min(message.id, 2**53), is_done=message.is_done, path=path, refusal=refusal, **numbers)

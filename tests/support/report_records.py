@@ -19,6 +19,7 @@ from rendezvousd.core.events import (
     NodeReported,
     OptionsChanged,
     RestartRequested,
+    SaveRequested,
     StacksRequested,
     StreamBroke,
     TimePassed,
@@ -28,6 +29,7 @@ from rendezvousd.core.membership.cause import LONG_AGO_S, CauseKind
 from rendezvousd.core.membership.job_spec import JobSpec
 from rendezvousd.core.membership.node import NodeReport, NodeUid
 from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.scaling.drains import ALL_GRACE_S
 
 ENDS = (
     WorkerGroupPhase.SUCCEEDED,
@@ -112,10 +114,16 @@ class ReportRecords:
                     self._removed(before, event, now)
             case RestartRequested() | OptionsChanged():
                 self._steered(before, event, now)
+            case SaveRequested():
+                self._save_requested(before, event, now)
             case CloseRequested() | StacksRequested() | TimePassed():
                 pass
             case _:
                 assert_never(event)
+
+    def _save_requested(self, before: Job, event: SaveRequested, now: float) -> None:
+        for uid in sorted(before.nodes, key=lambda uid: not before.nodes[uid].member) if event.stops else ():
+            self._receive(before, NodeRemoved(uid=uid, by=event.by, reason="", drained=True, grace_s=ALL_GRACE_S), now)
 
     def _is_busy(self, before: Job, report: NodeReport) -> bool:
         """Return whether a node that was lost while it left has returned with workers of the last round."""

@@ -229,6 +229,9 @@ def _add_changes(add: _Add) -> None:
     restart = add(
         "restart", "steer.restart", "stop all workers of a job and start them again; uses no restart", formats=()
     )
+    save = add("save", "steer.save", "let a trainer save a checkpoint now, and print its path", formats=())
+    text = "then end the job, as a drain of all its nodes does; other scripts wait for their next checkpoint"
+    save.add_argument("--stop", action="store_true", help=text)
     close = add("close", "steer.close", "end a job on all its nodes", formats=())
     close.add_argument("--success", action="store_true", help="the nodes exit with 0")
     remove = add("remove", "steer.remove", "remove a node from its job; its launcher exits", formats=())
@@ -238,10 +241,10 @@ def _add_changes(add: _Add) -> None:
         _complete(command.add_argument("--job", metavar="JOB", help="its job, if several have such a node"), JOBS)
     scale = add("scale", "steer.scale", "change the number of nodes of a job", formats=())
     for command, default in ((restart, 0.0), (drain, DRAIN_GRACE_S), (scale, 0.0)):
-        text = f"how long to wait for the next checkpoint, or for workers that call rdzv.should_stop() ({default:g})"
+        text = f"how long to wait for a checkpoint, or for workers that call rdzv.should_stop() ({default:g})"
         command.add_argument("--grace", metavar="TIME", type=_duration, default=default, help=text)
     option = add("set", "steer.set_option", "change an option of a job while it runs", formats=())
-    for command in (restart, close, scale, option):
+    for command in (restart, save, close, scale, option):
         _job(command, needed=True)
     text = "as --nnodes; too many nodes become spares; ends a --target"
     scale.add_argument("nodes", metavar="N|MIN:MAX", nargs="?", type=_nodes, help=text)
@@ -254,7 +257,7 @@ def _add_changes(add: _Add) -> None:
     cordon.add_argument("--reason", metavar="TEXT", default="", help="shown to the launchers")
     uncordon = add("uncordon", "steer.cordon", "accept launchers on a host again", formats=())
     uncordon.add_argument("host", metavar="HOST", help="host name, as `rdzvctl cordon` lists it")
-    for command in (restart, close, remove, drain, scale, option):
+    for command in (restart, save, close, remove, drain, scale, option):
         command.add_argument("--reason", metavar="TEXT", default="", help="shown to the nodes and in the events")
         command.add_argument("--yes", "-y", action="store_true", help="do not ask")
 

@@ -22,12 +22,17 @@ def of_stop(job: Job, grace_s: float) -> str:
     saved = job.checkpoint
     lost = f"{steps} step{'s' * (steps != 1)} ({duration(unsaved_s)})"
     lost += " since the last checkpoint" if saved is not None else " of this round, for which no save was seen"
+    handler_s = max(answer.shutdown_timeout_s * answer.handles_sigterm for answer in answers)
+    can_save = all(answer.can_save for answer in answers)
+    if can_save and grace_s > handler_s and steps > 1:
+        return f"The trainer saves after this step, unless that would take too long for {duration(grace_s)}."
     if any(answer.handles_sigterm for answer in answers):
         return f"The workers get SIGTERM now. Unless the script's handler saves, this loses {lost}."
     if saved is not None and steps <= 1:
         return "The workers stop now, right after a checkpoint."
     if not grace_s:
-        return f"The workers stop now, which loses {lost}. With --grace, they wait for the next checkpoint."
+        first = "the trainer saves first" if can_save else "they wait for the next checkpoint"
+        return f"The workers stop now, which loses {lost}. With --grace, {first}."
     wait_s = grace_s - max(answer.shutdown_timeout_s for answer in answers)
     if wait_s <= 0:
         return f"The workers stop now, because the grace is no longer than their --shutdown-timeout. This loses {lost}."

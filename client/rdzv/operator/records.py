@@ -65,6 +65,7 @@ class Unsaved(Struct, kw_only=True):
     seconds: float
     handles_sigterm: bool  # so a drain does not wait for the next checkpoint
     shutdown_timeout_s: float
+    can_save: bool = False  # its trainer saves when it is asked
 
 
 class Progress(Struct, kw_only=True):
@@ -444,6 +445,7 @@ def _unsaved(unsaved: pb.Unsaved) -> Unsaved:
         seconds=unsaved.seconds,
         handles_sigterm=unsaved.cannot_wait,
         shutdown_timeout_s=unsaved.stop_s,
+        can_save=unsaved.can_save,
     )
 
 

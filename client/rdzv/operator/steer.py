@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import sys
+import time
 from argparse import Namespace
 
 from rdzv.operator import forecast
@@ -15,9 +16,12 @@ from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
 from rdzv.operator.records import Job, Node
 from rdzv.operator.show import get_job, jobs_with_nodes, missing
+from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import unescaped_path
 
 U32_MAX = 2**32 - 1
+OTHER_SAVE_S = 0.2  # between two requests while another save is under way
 
 
 def restart(client: Client, options: Namespace, printer: Printer) -> None:
@@ -28,6 +32,28 @@ def restart(client: Client, options: Namespace, printer: Printer) -> None:
     client.call("Restart", request, pb.RestartReply)
     within = f" within {duration(options.grace)}" if request.grace_ms else ""
     printer.text(f"{job.id} restarts its workers{within}. This uses no restart.")
+
+
+def save(client: Client, options: Namespace, printer: Printer) -> None:
+    """Print only the path, so that a script can use it."""
+    job = get_job(client, options.job)
+    if options.stop:
+        confirm(options, f"end {job.id} after its next checkpoint")
+    request = pb.SaveRequest(run_id=job.id, reason=_reason(options), stop=options.stop)
+    has_waited = False
+    while not (reply := client.call("Save", request, pb.SaveReply)).is_over:
+        request.ticket = reply.ticket
+        if not reply.ticket:
+            time.sleep(OTHER_SAVE_S)
+        elif not has_waited:
+            has_waited = True
+            sys.stderr.write(f"Waiting for the checkpoint of {job.id}. Ctrl-C does not take the request back.\n")
+    if reply.refusal:
+        raise CtlError(ExitCode.FAILED, f"{job.id} has not saved: {reply.refusal}")
+    if reply.path:
+        printer.text(unescaped_path(reply.path), wraps=False)
+    if options.stop:
+        sys.stderr.write(f"{job.id} has saved its state. Its nodes exit with {DRAINED}.\n")
 
 
 def close(client: Client, options: Namespace, printer: Printer) -> None:

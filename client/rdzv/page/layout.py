@@ -23,6 +23,7 @@ WAITS = "waiting for the other workers"  # the name of the only phase that does 
 RESCUE = "rescue"  # the name of the phase in which workers write a rescue
 CHECKPOINT = "checkpoint"  # the name of the phase in which the script saves
 SAVE = -2  # as the limit of a phase: it has that of a save, also the first time
+WITHDRAWN = -1  # as SAVE_AT: this node does not ask for the save, although other ranks may have agreed on it
 PACED = -1  # as the limit of a phase: the worker reports progress in it, with the limit of a step
 
 
@@ -124,6 +125,16 @@ class Word(enum.IntEnum):
     HOLD = 147  # 1: it pauses at the first step after a save
     RELEASED = 148  # it need not pause until this step, by `mark_of`
     GUARD = 149  # 1: it must not replace or delete the checkpoints in its list
+    # A requested save; see rdzv.integrations.requested. The launcher writes the first four.
+    REQUEST = 150  # its id
+    SAVE_GATE_CALL = 151  # as GATE
+    SAVE_AT = 152  # the call after which all ranks save, or WITHDRAWN; 0: not known yet
+    KEEPS_SAVE = 153  # 1: no later save may remove that checkpoint
+    CAN_SAVE = 154  # 1: a trainer runs whose checkpoints resume exactly
+    SAVE_CALL = 155  # counts the steps at which it can save
+    SAVE_WAITS_AT = 156  # as WAITS_AT
+    SETTLED = 157  # the last request that it is done with
+    SAVE_MS = 158  # that the trainer's last save has taken
     GATE_MARK = 159  # it begins no save of this step or a later one, by `mark_of`; 0: none
     OPTIMIZERS = 160  # the first of OPTIMIZERS_MAX groups of OptimizerWord
     # See rdzv.integrations.hooks.

@@ -29,6 +29,7 @@ from rendezvousd.core.settings import Limits
 
 # For a stop to let nodes in, and for one that an earlier daemon wanted, or that began while a round was recovered.
 GRACE_S = 300.0
+ALL_GRACE_S = 24 * 3600.0  # for `drain_all`, which waits for the next checkpoint of any script
 
 
 def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: Limits, now: float) -> Job:
@@ -46,6 +47,16 @@ def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: 
     if job.recovering is not None and grace_s > 0:  # whether its workers run is not known yet
         return update_node(job, replace(node, drain=departure), now)
     return _drain(job, node, departure, grace_s, limits, now)
+
+
+def drain_all(job: Job, departure: Departure, limits: Limits, now: float) -> Job:
+    """End the running job after its next checkpoint, which then stays. This is `rdzvctl save --stop`."""
+    if job.running is None:
+        return job
+    job = replace(job, scaling=replace(job.scaling, keeps_round=job.running.number))
+    for node in sorted(job.nodes.values(), key=lambda node: (not node.member, node.arrival)):
+        job = drain(job, node.uid, departure, ALL_GRACE_S, limits, now)
+    return job
 
 
 def break_if_held(job: Job, uid: NodeUid, now: float) -> Job:
@@ -167,7 +178,8 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     assert plan is not None
     in_order = sorted(job.nodes.values(), key=lambda node: (node.uid != plan.cause.uid, node.arrival))
     refusals = [node.promise.refusal for node in in_order if node.promise.refusal]
-    if refusals and saves.is_saved(job):
+    has_checkpoint = bool(refusals) and saves.is_saved(job)
+    if has_checkpoint:
         refusals = ["the script has just saved a checkpoint"]
     drained = {node.uid: node.drain for node in in_order if node.drain is not None}  # the first may be the root cause
     cause = replace(plan.cause, at=now, note=refusals[0] if refusals else "")  # a failure until now comes first
@@ -175,6 +187,7 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     lost = any(end is MembershipEnd.LOST and uid not in job.gone for uid, end in round_.given_up.items())
     if drained and len(drained) == len(job.nodes) and not lost:
         cause = cause if refusals or _is_rescued(job) else _with_loss(job, cause, round_, plan)
+        job = replace(job, scaling=replace(job.scaling, is_drain_saved=has_checkpoint or not cause.note))
         return conclude(job, Ending(outcome=Outcome.DRAINED, at=now, exit_code=DRAINED, cause=cause), now)
     job = add_cause(job, cause, now) if job.running is not None else job
     for uid, departure in drained.items():

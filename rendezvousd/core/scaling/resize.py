@@ -17,7 +17,7 @@ from rendezvousd.core.membership.breaking import add_cause, give_up_surplus
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Node, NodeUid
 from rendezvousd.core.round import Round
-from rendezvousd.core.scaling import drains, growth, saves
+from rendezvousd.core.scaling import drains, growth, save_requests, saves
 from rendezvousd.core.scaling.state import SizeChange
 
 ANSWER_S = 10.0  # a node answers within milliseconds
@@ -47,6 +47,7 @@ def settle(job: Job, now: float) -> Job:
     if change.grows != (cause.kind is CauseKind.GROWTH):
         change = replace(change, grows=not change.grows)
     job = _with(job, change)
+    job = job if change.waits else save_requests.ask_for_growth(job, now)
     until_at = saves.growth_until_at(job)
     if change.waits or (until_at is not None and now < until_at):
         return job

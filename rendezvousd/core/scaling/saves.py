@@ -18,7 +18,7 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership.cause import CauseKind
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.scaling import growth
-from rendezvousd.core.scaling.state import SaveAnswers
+from rendezvousd.core.scaling.state import SaveAnswers, SaveRequest
 from rendezvousd.core.work import Work
 
 # The limits of a wait for the first save. Most scripts that save at all have done so by the upper one.
@@ -69,6 +69,8 @@ def _with_answer(answers: SaveAnswers, uid: str, unsaved: Unsaved | None, now: f
         since_at=answers.since_at if unsaved is None else max(answers.since_at, now - answer.seconds),
         stop_s=max(answers.stop_s, answer.stop_s),
         notice_at=min(answers.notice_at, now + (answer.notice_s or math.inf)),
+        able=mark(answers.able, answer.can_save),
+        has_handler=answers.has_handler or answer.has_handler,
     )
 
 
@@ -86,9 +88,27 @@ def save_moves(job: Job) -> bool:
     return any(round_uid == round_.uid and uid in job.nodes for uid, round_uid in savers.items())
 
 
+def last_request(job: Job) -> SaveRequest | None:
+    """Return the last request for a checkpoint, if it is of the last round. See save_requests.py."""
+    requests = job.scaling.requests
+    return requests[-1] if requests and job.round is not None and requests[-1].round_uid == job.round.uid else None
+
+
+def pending_request(job: Job) -> SaveRequest | None:
+    request = last_request(job)
+    return None if request is None or request.order.is_over else request
+
+
+def has_asked_for_change(job: Job) -> bool:
+    """Return whether the planned growth or stop has had its request."""
+    return (request := last_request(job)) is not None and request.is_for_change
+
+
 def is_saved(job: Job) -> bool:
     """Return whether the workers of the last round have just finished a checkpoint."""
-    answers = job.scaling.save_answers
+    answers, request = job.scaling.save_answers, last_request(job)
+    if request is not None and request.is_for_change and request.order.is_over and not request.order.refusal:
+        return True
     return job.round is not None and answers.round == job.round.number and bool(answers.saved) and not answers.saving
 
 
@@ -136,6 +156,8 @@ def growth_until_at(job: Job) -> float | None:
     x 20 exceeds 1 x 10.
     """
     answers, change, round_ = _at_stake(job), job.scaling.change, job.running
+    if change is not None and change.grows and (request := pending_request(job)) is not None:
+        return request.until_at
     if answers is None or change is None or round_ is None or job.waiting_at is None or not change.grows:
         return None
     if job.spec.grow is Grow.NOW or job.spec.scale_grace_s:  # the stop has the grace of `rdzvctl scale`
@@ -146,7 +168,7 @@ def growth_until_at(job: Job) -> float | None:
         return job.waiting_at + _blind_wait_s(job.failures.streak.trained_s + job.waiting_at - answers.since_at)
     unsaved_s = change.asked_at - answers.since_at
     is_cheaper = unsaved_s * len(round_.seats) < (newest.interval_s - unsaved_s) * growth.joining(job)
-    if is_cheaper and not answers.saving:
+    if is_cheaper and not answers.saving and (not answers.able or has_asked_for_change(job)):
         return None
     return max(answers.since_at + 2 * newest.interval_s, change.asked_at + _blind_wait_s(unsaved_s))
 
@@ -170,10 +192,14 @@ def stop_until_at(job: Job) -> float | None:
     after the next save.
     """
     answers, round_, counts = _at_stake(job), job.running, job.counts
-    if answers is None or round_ is None or round_.stop is None or answers.hurried:
+    if round_ is None or round_.stop is None:
         return None
     if counts.promised > counts.refused:
         return None  # workers that have promised stand still, so no save will come
+    if (request := pending_request(job)) is not None:
+        return request.until_at
+    if answers is None or (answers.hurried and not (answers.has_handler and job.scaling.keeps_round == round_.number)):
+        return None
     if round_.stop.cause.kind is CauseKind.GROWTH and not job.spec.scale_grace_s:
         return None  # that has had its wait
     until_at = min(round_.stop.until_at, answers.notice_at) - answers.stop_s
@@ -187,10 +213,14 @@ def stop_until_at(job: Job) -> float | None:
 def awaited(job: Job) -> str:
     """Return a line for people if a stop or a growth waits for the script's next checkpoint. Empty: none does."""
     round_, change = job.running, job.scaling.change
+    is_asked = pending_request(job) is not None
     if round_ is not None and round_.stop is not None and job.counts.refused and stop_until_at(job) is not None:
-        return f"the workers stop after the script's next checkpoint: {round_.stop.cause.text}"
+        when = "the trainer has saved this step" if is_asked else "the script's next checkpoint"
+        return f"the workers stop after {when}: {round_.stop.cause.text}"
     if change is None or change.waits or growth_until_at(job) is None:
         return ""
     count = growth.joining(job)
     joins = "1 more node joins" if count == 1 else f"{count} more nodes join"
+    if is_asked:
+        return f"{joins} after the trainer has saved this step"
     return f"{joins} after the script's next checkpoint (at once with `rdzvctl restart` or --rdzv-conf=grow=now)"

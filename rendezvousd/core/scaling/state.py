@@ -7,7 +7,7 @@ import math
 from immutables import Map
 from msgspec import Struct
 
-from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, RequestedSave
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.core.durability import InHistory, InRecord, OnNodes, Transient
 
@@ -46,6 +46,21 @@ class SaveAnswers(Struct, frozen=True, kw_only=True):
     since_at: float = -math.inf  # no training after this instant is saved
     stop_s: float = 0.0  # the longest --shutdown-timeout
     notice_at: float = math.inf  # when the first host is taken away
+    able: Map[str, None] = Map()  # they can save on request
+    has_handler: bool = False  # as in Unsaved
+
+
+class SaveRequest(Struct, frozen=True, kw_only=True):
+    """One request for a checkpoint, with the answers of the members by their uids. See save_requests.py."""
+
+    order: RequestedSave
+    round_uid: str
+    asked_at: float
+    until_at: float
+    promises: Map[str, int] = Map()
+    done: Map[str, None] = Map()
+    save_s: float = 0.0  # the longest that an earlier save has taken
+    is_for_change: bool = False  # the growth or the stop that is planned has had this request, and makes no other one
 
 
 class Stretch(Struct, frozen=True):
@@ -76,6 +91,9 @@ class JobScaling(Struct, frozen=True, kw_only=True):
     checkpoints: OnNodes[InHistory[Checkpoints]] = NO_CHECKPOINTS  # see saves.py; the history has the newest one
     save_answers: OnNodes[SaveAnswers] = SaveAnswers()
     savers: OnNodes[Map[str, str]] = Map()  # the uid of each node whose save moves, with that of its round
+    requests: Transient[tuple[SaveRequest, ...]] = ()  # the last ones, the newest last
+    keeps_round: Transient[int] = 0  # the last one that `rdzvctl save --stop` has drained
+    is_drain_saved: Transient[bool] = False  # the job has ended as drained, and has lost no steps
     refused_counts: Transient[frozenset[int]] = frozenset()  # of nodes, at which workers have refused to train
     sizes: InHistory[Sizes] = Sizes()  # the history has its stretches
     decisions: OnNodes[Decisions] = Decisions()  # see decisions.py

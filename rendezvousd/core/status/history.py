@@ -18,6 +18,7 @@ from rendezvousd.core.events import (
     NodeReported,
     OptionsChanged,
     RestartRequested,
+    SaveRequested,
 )
 from rendezvousd.core.failures import verdicts
 from rendezvousd.core.job import Job
@@ -122,6 +123,9 @@ def _requests(events: Iterable[Event]) -> Iterator[JobEvent]:
         match event:
             case RestartRequested() | CloseRequested():
                 asked = "a restart" if isinstance(event, RestartRequested) else "the end of the job"
+                text = f"{event.by} asked for {asked}" + (f": {event.reason}" if event.reason else "")
+            case SaveRequested():
+                asked = "a checkpoint and a stop" if event.stops else "a checkpoint"
                 text = f"{event.by} asked for {asked}" + (f": {event.reason}" if event.reason else "")
             case OptionsChanged():
                 text = describe(event)

@@ -15,7 +15,7 @@ from rdzv.compat import patching
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.integrations import keeper
 from rdzv.integrations.global_batch import Batch, Fixed
-from rdzv.integrations.lightning import RendezvousCallback
+from rdzv.integrations.lightning import RendezvousCallback, saving
 from rdzv.integrations.lightning.batch import FitBatch, own_batch
 from rdzv.integrations.lightning.loader import Batches
 from rdzv.integrations.lightning.loop import FitSteps
@@ -59,6 +59,7 @@ def _keep_training(stack: ExitStack, trainer: Any, package: str, *, is_elastic: 
     elif trainer.world_size == keeper.world_size():
         callback = _callback_class(importlib.import_module(package).Callback)(trainer, is_elastic=is_elastic)
         callback.attach(stack)
+        saving.attach(stack, trainer, callback)
 
 
 def _check_nodes(trainer: Any) -> None:
@@ -158,6 +159,10 @@ class Fit(FitParts):
     def _begin(self, batch: Batch) -> None:
         self._has_begun = True
         self._keeper.begin(batch, _plan_of(self._trainer), resumes=self._trainer.ckpt_path is not None)
+
+    def record(self) -> dict[str, object]:
+        """Return what a checkpoint needs for a resume to join the trainer. Call this after Lightning has made it."""
+        return self._keeper.record()
 
     def _dump(self, stock: Callable[..., Any], connector: Any, /, *args: Any, **named: Any) -> Any:
         """Stands for the method that makes a checkpoint."""

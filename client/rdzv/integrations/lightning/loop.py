@@ -24,6 +24,13 @@ from rdzv.integrations.lightning.private import NAMES
 AFTER_BATCH, AFTER_EPOCH = "batch", "epoch"
 
 
+def state_of(trainer: Any, place: str) -> dict[str, Any]:
+    """Return what a checkpoint must have. Schedules and callbacks may read a metric before it is logged again."""
+    logged = trainer._logger_connector._callback_metrics  # the public property may start a collective
+    metrics = {name: it.detach().cpu() for name, it in logged.items() if isinstance(it, torch.Tensor)}
+    return {"saved_after": place, "metrics": metrics, "should_stop": bool(trainer.should_stop)}
+
+
 class FitSteps:
     """The loop of one call of `fit()`."""
 
@@ -44,10 +51,7 @@ class FitSteps:
         self._stack.close()
 
     def state(self) -> dict[str, Any]:
-        """Return what a checkpoint must have. Schedules and callbacks may read a metric before it is logged again."""
-        logged = self._trainer._logger_connector._callback_metrics  # the public property may start a collective
-        metrics = {name: it.detach().cpu() for name, it in logged.items() if isinstance(it, torch.Tensor)}
-        return {"saved_after": self._saves_at, "metrics": metrics, "should_stop": bool(self._trainer.should_stop)}
+        return state_of(self._trainer, self._saves_at)
 
     def load(self, state: dict[str, Any]) -> None:
         self._saved = state

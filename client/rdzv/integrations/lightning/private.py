@@ -23,6 +23,8 @@ NAMES = PrivateNames(
         # for an unchanged trainer, in their class
         "trainer._checkpoint_connector.dump_checkpoint",
         "trainer._checkpoint_connector.restore_callbacks",
+        # for a requested save
+        "trainer._signal_connector.register_signal_handlers",
         # for a rescue
         "trainer._checkpoint_connector._restore_modules_and_callbacks",
         "trainer._signal_connector._sigterm_notifier_fn",
@@ -60,7 +62,11 @@ NAMES = PrivateNames(
         "call._call_lightning_module_hook",
         *(f"saver.{name}" for name in OF_SAVER),
         *(f"logged.{name}" for name in ("_forward_cache", "_computed", "_defaults", "has_reset")),
+        "saver._enable_version_counter",
         "saver._every_n_train_steps",
+        "saver._monitor_candidates",
+        "saver._save_checkpoint",
+        "epoch._should_check_val_fx",
         "fetchers._PrefetchDataFetcher",
         "closure._result",
         "fit._restarting",
@@ -82,3 +88,12 @@ OF_DEFAULT = (
     "trainer.fit_loop.on_advance_end",
     "trainer.fit_loop.restarted_mid_epoch",
 )
+# The same to save on request.
+OF_SAVING = (
+    "trainer._signal_connector.register_signal_handlers",
+    "trainer.fit_loop.epoch_loop._should_check_val_fx",
+    "trainer.fit_loop.epoch_loop.advance",
+    "trainer.fit_loop.on_advance_start",
+)
+# The attributes with which a strategy saves a folder of shards, and their values for that.
+OF_SHARDED = {"_state_dict_type": "sharded", "_save_distributed_checkpoint": True}

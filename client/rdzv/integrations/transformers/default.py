@@ -19,7 +19,7 @@ from rdzv.integrations import keeper
 from rdzv.integrations.global_batch import Fixed, describe, describe_unknown
 from rdzv.integrations.private_names import missing
 from rdzv.integrations.training import Training, schedule_sum, with_norms
-from rdzv.integrations.transformers import callback_of, checkpoint_of, train_with_callback
+from rdzv.integrations.transformers import callback_of, checkpoint_of, saving, train_with_callback
 from rdzv.integrations.transformers.batch import (
     KEY,
     UNREADABLE,
@@ -50,6 +50,7 @@ def following(
     with ExitStack() as stack:  # each part enters this stack
         if given.get("trial") is None and trainer.args.world_size == keeper.world_size():
             _keep_training(stack, trainer, given.get("resume_from_checkpoint"), is_elastic=is_elastic)
+            saving.attach(stack, trainer)
         yield stock
 
 

@@ -24,6 +24,9 @@ NAMES = PrivateNames(
         "trainer.get_train_dataloader",
         "trainer.set_initial_training_values",
         "trainer.callback_handler.on_train_begin",
+        # for a requested save
+        "trainer._get_output_dir",
+        "trainer._maybe_log_save_evaluate",
         # for a rescue
         "trainer._finalize_training",
         "trainer._init_training_state",
@@ -69,3 +72,11 @@ OF_DEFAULT = (
     "trainer.get_train_dataloader",
     "trainer.set_initial_training_values",
 )
+# The same to save on request.
+OF_SAVING = (
+    "trainer._get_output_dir",
+    "trainer._maybe_log_save_evaluate",
+    "trainer._save_checkpoint",
+    "trainer.callback_handler.on_train_begin",
+)
+OLD_LISTER = "_sorted_checkpoints"  # the trainer's method that lists its checkpoints, before a function did

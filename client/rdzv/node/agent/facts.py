@@ -14,7 +14,7 @@ from msgspec import Struct
 from rdzv.node.agent.hardware_readings import HardwareReading
 from rdzv.node.agent.model import DesiredState, LoopPhase, WatchReason
 from rdzv.node.processes.facts import ForkedLife
-from rendezvousd.common.checkpoints import Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import Checkpoints, SaveProgress, Unsaved
 from rendezvousd.common.model import COLLECTIVE, SPAWN, WorkerEvidence
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import Pauses
@@ -254,6 +254,7 @@ class SavesSeen(Struct, frozen=True, kw_only=True):
     counts_steps: bool = False  # a step of its workers would be seen
     is_plain: bool = False  # they train, and only the script's own checkpoints keep their state
     unsaved: Unsaved | None = None  # as in AtStake
+    progress: SaveProgress = SaveProgress()
 
 
 class CheckpointsSeen(Struct, frozen=True):

@@ -12,7 +12,7 @@ from typing import TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, Unsaved
+from rendezvousd.common.checkpoints import NO_CHECKPOINTS, Checkpoints, RequestedSave, SaveProgress, Unsaved
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import Hosts
@@ -201,6 +201,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     verdict: RoundVerdict = RoundVerdict()
     checkpoints: Checkpoints = NO_CHECKPOINTS
     awaits_save: str = ""  # to print
+    requested_save: RequestedSave | None = None  # the last one
     save_moves: bool = False  # of a member of the last round, so a stop keeps the workers
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
@@ -281,6 +282,7 @@ class AtStake(Struct, frozen=True, kw_only=True):
     busy: str = ""
     saves: bool = False  # an agreed stop would keep their work
     unsaved: Unsaved | None = None
+    save_progress: SaveProgress = SaveProgress()
     is_saving: bool = False  # a save moves, and may need the workers of other nodes
     holds_state: bool = False
     reached: tuple[int, int] | None = None  # round and step

@@ -13,6 +13,7 @@ from rdzv.node.agent.model import AtStake, LoopPhase, MemberInfo, NodeReport, Re
 from rdzv.node.agent.persistence import copies
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.work import checkpoints
+from rendezvousd.common.checkpoints import SaveProgress
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE
 from rendezvousd.common.model import Health, LateSeat
 from rendezvousd.common.services import ServiceState
@@ -92,6 +93,7 @@ def _at_stake(agent: Agent, group: WorkerGroup) -> AtStake:
         busy=agent.rescue.busy or (busy[0] if busy and (answers or waits) else ""),
         saves=group.saves,
         unsaved=agent.work.saves.unsaved if agent.trains_plainly and not group.terminated else None,
+        save_progress=agent.work.saves.progress if agent.work.saves.round_uid == group.round_uid else SaveProgress(),
         is_saving=checkpoints.needs_peers(agent, group),
         holds_state=agent.inprocess.held_stop is None
         and agent.holds_state,  # by then it is reported with the end of the stop

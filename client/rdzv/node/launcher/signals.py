@@ -79,11 +79,15 @@ class LauncherSignals:
 
     async def pass_on(self, order: orders.SignalWorkers) -> None:
         """Send a signal to the workers. Only those with a handler get SIGUSR1 or SIGUSR2, which would end the
-        others."""
+        others. If none handles SIGUSR1, a trainer saves."""
         await asyncio.sleep(order.after_s)
         number, pids = order.signal, self._parts.watcher.own_pids()
         if number in PASSED_ON and signal.Signals(number).name not in self._node.options.signals_to_handle:
             pids = {local_rank: pid for local_rank, pid in pids.items() if proc_tree.catches(pid, number)}
+            if not pids and number == signal.SIGUSR1 and not self._parts.saves.requests.obstacle:
+                self._node.inform(f"{agent_messages.got(number)}: the trainer saves after this step, and goes on")
+                self._parts.saves.requests.signalled()
+                return
             if not pids:
                 self._node.warn(
                     f"{agent_messages.got(number)}, which no worker handles; the job goes on (see --drain-signals)"

@@ -25,7 +25,8 @@ class News(Struct, frozen=True, kw_only=True):
     """One message from a worker about a call that saves or loads a checkpoint; see rdzv.page.saves.
 
     A save sends `begin`, and then `end`, `failed` or `cancel`. `step` is the first step after one. A load before the
-    first step sends `loaded` or `unloadable`. A guard sends `opened` and `replaces`.
+    first step sends `loaded` or `unloadable`. A guard sends `opened` and `replaces`. A trainer sends `requested`: with
+    a `call`, the result of that request, and without one why it cannot save.
     """
 
     kind: str
@@ -96,7 +97,7 @@ class SaveWatch:
 
     def _add_file(self, file: News, now: float) -> None:
         if self.current is not None and self.current.mark != file.mark:
-            self._close()
+            self.close()
         save = self.current or Save(mark=file.mark, step=file.step, files=(), ended_at=now)
         others = [other for other in save.files if not (other.has_failed and other.path == file.path)]
         self.current = replace(save, files=(*others, file)[-FILES_MAX:], ended_at=now)
@@ -110,7 +111,7 @@ class SaveWatch:
         for call in calls:
             if self.calls.pop(call.call, None) is not None:
                 self._add_file(replace(call, has_failed=True), now)
-                self._close()
+                self.close()
 
     def update(self, now: float, *, mark: int, written_bytes: int, waits_for_disk: bool, is_alive: bool) -> None:
         """Note whether the worker still writes, and close the `current` save after its next step, a pause or its death.
@@ -131,7 +132,7 @@ class SaveWatch:
         if not is_alive and mark <= self.current.mark and not has_paused:
             self.current = replace(self.current, is_cut=True)
         if has_gone_on or has_paused or not is_alive:
-            self._close()
+            self.close()
 
     def inspected(self, save: Save, now: float, *, is_unfinished: bool) -> None:
         """Record whether the launcher has found the files of `save` incomplete, as with a temporary name. The result is
@@ -160,7 +161,8 @@ class SaveWatch:
             return any(not call.is_async for call in self.calls.values())
         return self.current is not None and not self.current.is_beside_steps and self.is_saving(now)
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """End the `current` save, which gets no further file."""
         if self.current is not None:
             self.over.append(self.current)
             self.finished += 1

@@ -22,6 +22,7 @@ service_state.py  describes a service for a job that stands still
 
 saves.py          follows the saves and loads of the script
 save_entries.py   turns one save into entries of the record of saves
+save_requests.py  asks a trainer for a checkpoint
 save_log.py       raises the alerts of the record of saves, and keeps it in a file
 load_faults.py    explains a failed resume, and a save without space
 logs.py           replies to `rdzvctl logs`

@@ -415,25 +415,32 @@ class Pages:
 
     async def promise(self) -> tuple[int, int | None]:
         """Close the gate of all workers before their next call of should_stop(). Return the number of that call, and
-        None; or 0 and the local rank of a worker that has never called it.
+        None; or 0 and the local rank of a worker that has never called it."""
+        silent = next((rank for rank, words in self._live().items() if not words[Word.CALL]), None)
+        if silent is not None:
+            self.open_gate()
+            return 0, silent
+        return await self.close_gate(Word.CALL, Word.WAITS_AT, Word.GATE), None
+
+    async def close_gate(self, call: Word, waits_at: Word, gate: Word) -> int:
+        """Return the number of a call that no worker passes without an answer. The arguments name its words.
 
         A worker writes its call, and then reads the gate. This process does it the other way round, and waits in
         between. So a worker that has begun a call behind the gate without waiting there is seen, and the gate moves.
         """
         margin = 0
         while True:
-            live = {rank: page.words for rank, page in enumerate(self._pages) if rank not in self._ended}
-            silent = next((rank for rank, words in live.items() if not words[Word.CALL]), None)
-            if silent is not None:
-                self.open_gate()
-                return 0, silent
-            gate = max((words[Word.CALL] for words in live.values()), default=0) + 1 + margin
-            for words in live.values():
-                words[Word.GATE] = gate
+            live = self._live().values()
+            number = max((words[call] for words in live), default=0) + 1 + margin
+            for words in live:
+                words[gate] = number
             await asyncio.sleep(SETTLE_S)
-            if all(words[Word.CALL] < gate or words[Word.WAITS_AT] == gate for words in live.values()):
-                return gate, None
+            if all(words[call] < number or words[waits_at] == number for words in live):
+                return number
             margin = 2 * margin + 1
+
+    def _live(self) -> dict[int, memoryview[int]]:
+        return {rank: page.words for rank, page in enumerate(self._pages) if rank not in self._ended}
 
     def answer_sigterm(self, answer: Sigterm, without: Collection[int] = ()) -> None:
         """Set what the workers do with a SIGTERM, except these local ranks. END is final."""

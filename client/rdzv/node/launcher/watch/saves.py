@@ -35,11 +35,12 @@ from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import load_faults, save_entries
 from rdzv.node.launcher.watch.pages import Pages, WorkerPage
 from rdzv.node.launcher.watch.save_log import SaveLog
+from rdzv.node.launcher.watch.save_requests import SaveRequests
 from rdzv.page.layout import GUARDED, NEWS, NO_STEP, Word, mark_of
 from rdzv.page.saves import PAUSE_S
 from rendezvousd.common import aio
 from rendezvousd.common.alert_kinds import RESUME_FAILED, SAVE_FAILED
-from rendezvousd.common.checkpoints import Checkpoint, Checkpoints, Unsaved, describe
+from rendezvousd.common.checkpoints import Checkpoint, Checkpoints, RequestedSave, Unsaved, describe
 from rendezvousd.common.model import Progress
 from rendezvousd.common.text import one_line
 
@@ -114,6 +115,8 @@ class Saves:
         self._own = Checkpoints()  # that this node has seen, in any round
         self._is_shared, self._shared_at = True, -math.inf
         self._log = SaveLog(options, agent, apply)
+        self.requests = SaveRequests(pages, agent, inform, self.poll)
+        self._order: RequestedSave | None = None  # the last one that the daemon has sent
         self._guarded: list[str] = []  # in the next or the present round
         self._world_size = 0
         self._last: tuple[Checkpoint, float] | None = None  # the newest of this round, and when its save ended
@@ -153,12 +156,17 @@ class Saves:
             if worker.inspection is not None:
                 worker.inspection.cancel()
         self._workers = {}
+        self.requests.end_round()
 
     def follow(self) -> None:
         """Answer the daemon's question. The launcher calls this after each step of the agent."""
         if (known := self._agent().remembered.checkpoints) is not self._followed:
             self._followed = known
             self._loop.call_soon(self._follow_record)  # it may apply a fact
+        desired = self._agent().desired_state
+        if desired is not None and desired.work.requested_save != self._order:
+            self._order = desired.work.requested_save
+            self._loop.call_soon(self.poll)  # workers may stand still
         if (is_asked := checkpoints.is_asked(self._agent())) != self._was_asked:
             self._was_asked, self._asked_at = is_asked, self._loop.time()
             self.poll()
@@ -199,6 +207,7 @@ class Saves:
                 self._add_loads(worker)
         self._guard(now)
         self._hold(marks, now)
+        self.requests.follow()
         self._share(now)
         self._report(now)
 
@@ -213,6 +222,10 @@ class Saves:
                     self._note_resume()
             elif news.kind == "opened":
                 self._note_resume()
+            elif news.kind == "requested":
+                if news.path:  # a stop need not wait for a pause that shows the end of this save
+                    worker.watch.close()
+                self.requests.note(next(rank for rank, other in self._workers.items() if other is worker), news)
             elif news.kind == "replaces":
                 worker.replaces = news.path, self._loop.time()
             else:
@@ -343,6 +356,8 @@ class Saves:
             is_saved=self._last is not None and (steps <= 1 or (is_recent and now < self._last[1] + PAUSE_S)),
             cannot_wait=self._pages.any_has(Word.HAS_OWN_HANDLER),
             begins_again=self._pages.any_has(Word.BEGINS_AGAIN),
+            has_handler=self._pages.any_has(Word.HAS_OWN_HANDLER),
+            can_save=not self.requests.obstacle,
         )
 
     def with_unsaved(self, read: Callable[[], Progress | None]) -> Progress | None:
@@ -379,6 +394,7 @@ class Saves:
             has_stepped=any(worker.page.has_finished_step for worker in self._workers.values()),
             is_plain=unsaved is not None,
             unsaved=answer,
+            progress=self.requests.progress,
         )
         if seen != agent.work.saves:
             self._apply(seen)
