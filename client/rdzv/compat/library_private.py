@@ -6,6 +6,7 @@ import itertools
 import sys
 import threading
 from collections.abc import Sequence
+from types import CellType
 from typing import Any
 
 from rdzv.compat import frames
@@ -131,3 +132,12 @@ def is_state_dict(value: object) -> bool:
 
 def are_of_module(attributes: dict[Any, Any]) -> bool:
     return "_parameters" in attributes
+
+
+def values_read_by(function: Any) -> list[object]:
+    """Return the bound arguments of a partial, or the defaults, the closure and the globals of a function."""
+    values = [*getattr(function, "args", ()), *getattr(function, "keywords", {}).values()]
+    if (code := getattr(function, "__code__", None)) is not None:
+        values += (*(function.__defaults__ or ()), *map(function.__globals__.get, code.co_names))
+        values += (cell.cell_contents for cell in function.__closure__ or () if cell != CellType())  # unless empty
+    return values

@@ -42,7 +42,7 @@ def _follow(framework: str, is_elastic: bool, stock: Callable[..., Any], /, *arg
 
 def _prepare(is_elastic: bool, stock: Callable[..., Any], accelerator: Any, /, *args: Any, **named: Any) -> Any:
     """Stands for `Accelerator.prepare`. A loop that saves within an epoch finds its place by its number of batches."""
-    state = getattr(accelerator, "gradient_state", None)
+    state: Any = getattr(accelerator, "gradient_state", None)
     keeps_batch = getattr(accelerator, "split_batches", False) or keeper.read(Word.HAS_QUOTIENT)
 
     def is_within_epoch() -> bool:

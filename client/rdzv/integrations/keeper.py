@@ -99,7 +99,7 @@ def hide_from_children(*kinds: type) -> None:
     """Let a loader's process that is not forked get placeholders for objects of these classes. A collator may refer to
     the trainer, which refers to ours, and that process may be unable to import them."""
 
-    def placeholder(ours: object) -> tuple[object, ...]:
+    def placeholder(ours: object) -> tuple[type, tuple[()], dict[str, object]]:
         return SimpleNamespace, (), {name: id for name in dir(type(ours)) if not name.startswith("__")}
 
     for kind in kinds:

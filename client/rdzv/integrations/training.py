@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from rdzv.compat import library_private
 from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, kept
 
 # The keys of a plan, which checkpoints have, and their meaning for people.
@@ -92,7 +93,9 @@ def with_norms(fixed: Fixed, model: Any) -> Fixed:
     if "SyncBatchNorm" in kinds:
         return replace(fixed, workers="its SyncBatchNorm depends on the number of workers")
     return (
-        replace(fixed, micro_batch="its BatchNorm depends on the batch of a worker") if "_BatchNorm" in kinds else fixed
+        replace(fixed, micro_batch="its BatchNorm depends on the batch of a worker")
+        if any("BatchNorm" in kind for kind in kinds)
+        else fixed
     )
 
 
@@ -101,10 +104,6 @@ def schedule_sum(schedulers: Iterable[Any]) -> float:
 
     A checkpoint restores all other numbers of a scheduler. The functions are not called, because they may have a state.
     """
-    values: list[object] = []
-    for function in (each for scheduler in schedulers for each in getattr(scheduler, "lr_lambdas", ())):
-        values += (*getattr(function, "args", ()), *getattr(function, "keywords", {}).values())
-        if (code := getattr(function, "__code__", None)) is not None:
-            values += (cell.cell_contents for cell in function.__closure__ or ())
-            values += (*(function.__defaults__ or ()), *map(function.__globals__.get, code.co_names))
+    functions = (function for scheduler in schedulers for function in getattr(scheduler, "lr_lambdas", ()))
+    values = (value for function in functions for value in library_private.values_read_by(function))
     return sum(abs(value) for value in values if isinstance(value, int | float) and math.isfinite(value))

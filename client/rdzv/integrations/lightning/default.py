@@ -20,7 +20,7 @@ from rdzv.integrations.lightning.batch import FitBatch, own_batch
 from rdzv.integrations.lightning.loader import Batches
 from rdzv.integrations.lightning.loop import FitSteps
 from rdzv.integrations.lightning.parts import FitParts
-from rdzv.integrations.lightning.private import OF_DEFAULT
+from rdzv.integrations.lightning.private import OF_DEFAULT, START_METHOD
 from rdzv.integrations.private_names import missing
 from rdzv.integrations.training import Training, schedule_sum, with_norms
 
@@ -46,7 +46,7 @@ def _has_public_callback(trainer: Any) -> bool:
 
 
 def _keep_training(stack: ExitStack, trainer: Any, package: str, *, is_elastic: bool) -> None:
-    if getattr(trainer.strategy.launcher, "_start_method", None):
+    if getattr(trainer.strategy.launcher, START_METHOD, None):
         return  # it trains in new processes
     if is_elastic:
         _check_nodes(trainer)

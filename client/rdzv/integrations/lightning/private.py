@@ -97,3 +97,4 @@ OF_SAVING = (
 )
 # The attributes with which a strategy saves a folder of shards, and their values for that.
 OF_SHARDED = {"_state_dict_type": "sharded", "_save_distributed_checkpoint": True}
+START_METHOD = "_start_method"  # only of a launcher that trains in new processes

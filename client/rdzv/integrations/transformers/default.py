@@ -29,7 +29,7 @@ from rdzv.integrations.transformers.batch import (
     own_batch,
     saved_in,
 )
-from rdzv.integrations.transformers.private import NAMES, OF_DEFAULT
+from rdzv.integrations.transformers.private import NAMES, OF_DEFAULT, SPLIT
 
 log = logging.getLogger("rdzv.integrations.transformers")
 
@@ -153,7 +153,7 @@ def _fixed_in(trainer: Any) -> Fixed:
     elif any(kind.__module__.partition(".")[0] in _OF_NEGATIVES for kind in type(trainer).__mro__):
         why = f"the loss of {type(trainer).__name__} depends on the batch of a worker"
     elif isinstance(data, IterableDataset):
-        is_split = getattr(data, "_distributed", None) is not None  # by `datasets`
+        is_split = getattr(data, SPLIT, None) is not None
         if is_split or args.accelerator_config.dispatch_batches is False or _has_own_loader(trainer):
             why = "each rank reads its own part of the stream"
         elif args.dataloader_num_workers > 1:

@@ -80,3 +80,4 @@ OF_SAVING = (
     "trainer.callback_handler.on_train_begin",
 )
 OLD_LISTER = "_sorted_checkpoints"  # the trainer's method that lists its checkpoints, before a function did
+SPLIT = "_distributed"  # of a stream of `datasets`, after `split_dataset_by_node`
