@@ -213,6 +213,7 @@ class _Saves:
             if request.keeps:  # no link, because Lightning may write into the next `last.ckpt` in place
                 with publishing.publish(kept) as copy:
                     shutil.copyfile(staged, copy)
+                staged.touch()  # a search by time must not prefer the copy
             _move(staged, target)
 
         saver.last_model_path = last  # the checkpoint has it, so later saves take the same name

@@ -1,6 +1,6 @@
 """Let an unchanged Trainer save one of its own checkpoints on request. See rdzv.integrations.requested.
 
-It saves after the evaluation and the regular checkpoint of its step, so a resume leaves out neither. An empty file in
+It saves after the evaluation and the regular checkpoint of its step, so a resume leaves out neither. A small file in
 the folder marks it as ours. The trainer's rotation does not see such folders, so it keeps those that it would have
 kept.
 """
@@ -83,6 +83,11 @@ def _is_within_generation(trainer: Any) -> bool:
 
 def _is_ours(folder: str | Path) -> bool:
     return any(os.path.exists(os.path.join(folder, mark)) for mark in (PASSING, KEPT))
+
+
+def _identity(folder: Path) -> bytes:
+    """Return the content of a mark. A checkpoint that the user has copied or moved is not ours to remove."""
+    return os.fsencode(folder.resolve())
 
 
 def _without_ours(stock: Callable[..., list[str]], /, *args: Any, **named: Any) -> list[str]:
@@ -173,7 +178,7 @@ class _Saves:
         if args.should_save:
             if (staged / trainer_module.TRAINING_ARGS_NAME).exists():  # it has the values from above
                 torch.save(args, staged / trainer_module.TRAINING_ARGS_NAME)
-            (staged / mark).touch()
+            (staged / mark).write_bytes(_identity(self._target()))
 
     def _remove_earlier(self) -> None:
         """Remove our passing checkpoints before this step, whose own checkpoint is whole."""
@@ -186,7 +191,8 @@ class _Saves:
             best = Path(trainer.state.best_model_checkpoint or "").name
             for folder in [mark.parent for mark in target.parent.glob(f"{_PREFIX}*/{PASSING}")]:
                 step = folder.name.removeprefix(_PREFIX)
-                if step.isdecimal() and int(step) < trainer.state.global_step and folder.name != best:
+                is_earlier = step.isdecimal() and int(step) < trainer.state.global_step
+                if is_earlier and folder.name != best and (folder / PASSING).read_bytes() == _identity(folder):
                     shutil.rmtree(folder)
 
 

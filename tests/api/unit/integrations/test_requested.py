@@ -266,6 +266,14 @@ def test_an_existing_folder_is_not_replaced_and_ours_is_never_the_best_one(tmp_p
     assert (job.out / "checkpoint-2").read_text() == "the user's"
 
 
+def test_a_checkpoint_that_the_user_has_moved_is_not_removed(tmp_path):
+    first, second = Job(tmp_path / "first", with_transformers), Job(tmp_path / "second", with_transformers)
+    first.run(1, {2: "passing"}, dies_at=3)
+    (first.out / "checkpoint-2").rename(second.out / "checkpoint-2")
+    second.run(1, {4: "passing", 5: "passing"}, dies_at=6)
+    assert second.files == ["checkpoint-2", "checkpoint-5"]
+
+
 def test_the_files_of_a_subclass_are_in_the_checkpoint(tmp_path):
     def subclass(kind):
         class Own(kind):
