@@ -21,7 +21,6 @@ ERROR = "CUDA out of memory. Unknown token: [MASK2]. " + "Here is some more advi
 def test_the_manual_s_loop_keeps_its_checkpoint_and_its_error_through_restarts_of_the_daemon(jobs, browser, tmp_path):
     http = f"127.0.0.1:{free_port()}"
     loop = (ROOT / "examples/checkpoints/loop.py").read_text()
-    loop = "import contextlib\n" + loop.replace("rdzv.publish", "contextlib.nullcontext")
     fails = f"        if step == 120:\n            raise MemoryError({ERROR!r})\n        if rdzv.should_stop()"
     (directory := tmp_path / ("long" * 25)).mkdir()
     (directory / "loop.py").write_text(loop.replace("        if rdzv.should_stop()", fails))

@@ -1,4 +1,4 @@
-"""The sizes of a job: those that a macro allows, those at which it has trained, and a growth that fails."""
+"""The sizes of a job: those that a macro allows, those at which it has trained, and their end (Failed growth)."""
 
 import pytest
 from msgspec.structs import replace
