@@ -31,8 +31,8 @@ ALLOWED = {
     *((f"client/rdzv/rescue/observer/{name}.py", "pickle") for name in ("codec", "digests", "rows")),
     ("client/rdzv/rescue/observer/rows.py", "marshal"),
     # In a rehearsal, a launcher reads what its own workers have written to a folder that only their user can open.
-    ("client/rdzv/rescue/worker/rehearsal/recorder.py", "pickle"),
-    ("client/rdzv/rescue/node/rehearsal/node.py", "pickle"),
+    ("client/rdzv/rehearsal/reading.py", "pickle"),
+    ("client/rdzv/rehearsal/node.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
     ("client/rdzv/rescue/worker/files/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.

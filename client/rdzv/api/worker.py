@@ -12,7 +12,7 @@ JOB_UID = "RENDEZVOUSD_JOB_UID"
 ROUND = "RENDEZVOUSD_ROUND"
 ROUND_UID = "RENDEZVOUSD_ROUND_UID"
 STORE_GENERATION = "RENDEZVOUSD_STORE_GENERATION"
-REHEARSAL = "RENDEZVOUSD_REHEARSAL"  # private; see rdzv.rescue.worker.rehearsal.records
+REHEARSAL = "RENDEZVOUSD_REHEARSAL"  # private; see rdzv.rehearsal.records
 RESCUE_JOB = "RENDEZVOUSD_RESCUE_JOB"  # private; see ActiveRescues.describe in rdzv.rescue.node.active
 # A worker that is started without a round lacks these until it has reached `rdzv.rounds()`.
 OF_ROUND = frozenset(

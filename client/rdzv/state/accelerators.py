@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import cache
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
@@ -21,6 +21,17 @@ def in_use() -> dict[str, Any]:
         if is_used():
             found[kind] = module
     return found
+
+
+def uses_gpu() -> bool:
+    return bool(torch.cuda.is_initialized() or in_use())
+
+
+def kernels() -> Literal["cpu", "gpu", "deterministic"]:
+    """Return which rounding to expect. With `warn_only`, torch still runs its nondeterministic kernels."""
+    if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
+        return "deterministic"
+    return "gpu" if uses_gpu() else "cpu"
 
 
 def modules() -> dict[str, Any]:

@@ -57,7 +57,7 @@ CONSTANTS = [
     ("rescue/limits", "are followed for {} levels", "rdzv.state.policy:DEPTH"),
     ("rescue/limits", "the training changes | {}", "rdzv.state.policy:LONG"),
     ("rescue/limits", "DDP are compared every {}", "rdzv.rescue.worker.guards.replicas:COMPARED_STEPS"),
-    ("rescue/rehearsal", "It reads {} entries", "rdzv.rescue.worker.rehearsal.census:DATA_ITEMS_MAX"),
+    ("rescue/rehearsal", "It reads {} entries", "rdzv.rehearsal.census:DATA_ITEMS_MAX"),
     ("rescue/limits", "exceed it by {} in all", "rdzv.rescue.worker.budget.costly_values:GRACE_S"),
     ("rescue/limits", "random state is restored | {}", "rdzv.rescue.worker.data.processes:PROCESSES_MAX"),
     ("rescue/costs", "By default it is at least {}", "rdzv.rescue.worker.stores.slots.pace:REST_S"),

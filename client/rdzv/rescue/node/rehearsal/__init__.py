@@ -6,8 +6,7 @@ steps.
     round 3: the script resumes from the store of the real job, and trains on to its first checkpoint or epoch
     later:   the same as rounds 1 and 2, after each of these, and after some unsaved steps as a healthy job has them
 
-node.py        the launcher, which kills and releases its workers, and exchanges findings with the other nodes
-comparison.py  the first difference between the two records of a rank. Pure
+node.py        the launcher, which kills and releases its workers
 bucket_trial.py  tries the keys of the real job's bucket
 verdict.py     the texts, with a cure for each difference. Pure
 """

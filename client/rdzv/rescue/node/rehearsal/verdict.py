@@ -5,20 +5,21 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import median
 
-from rdzv.rescue.node.rehearsal.comparison import Difference
+from rdzv.rehearsal.comparison import Difference
+from rdzv.rehearsal.conclusion import SHOWN, Conclusion, duration, failed, unfinished
+from rdzv.rehearsal.records import COMPARED, LENGTH
 from rdzv.rescue.storage.core.retention import Medium
 from rdzv.rescue.worker.budget import spent
 from rdzv.rescue.worker.budget.spent import Spent
 from rdzv.rescue.worker.rehearsal import GAP, RESUME
-from rdzv.rescue.worker.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
+from rdzv.rescue.worker.rehearsal.records import BATCHES, Take
 from rdzv.rescue.worker.stores.slots import cover
 from rendezvousd.common.text import listed, size_text
 from rendezvousd.common.text_tags import STEPPING_ASIDE
 
-SHOWN = 4  # names in a line
 _PARTS = {
     "weights": "the weight",
     "optimizer": "the optimizer's",
@@ -40,33 +41,18 @@ _DATA = (
 SLOTS_WITH_BUCKET = 3
 
 
-@dataclass(frozen=True)
-class Conclusion:
-    is_same: bool
-    lines: tuple[str, ...]
-    is_open: bool = False  # nothing was compared
-
-
-def _failed(headline: str, *more: str) -> Conclusion:
-    return Conclusion(False, (f"rehearsal failed: {headline}", *more))
-
-
 def with_bucket(found: Conclusion, bucket: str, problem: str) -> Conclusion:
     """Add the result of the bucket's trial. A problem fails a rehearsal that has passed."""
     if problem and found.is_same:
-        return _failed(problem, "the training itself is the same after a rescue", *found.lines[1:])
+        return failed(problem, "the training itself is the same after a rescue", *found.lines[1:])
     line = problem or f"this node can list, write, read and delete in {bucket}"
     return Conclusion(found.is_same, (*found.lines, line), found.is_open)
 
 
-def unfinished(why: str) -> Conclusion:
-    return Conclusion(False, (f"rehearsal has no verdict: {why}",), is_open=True)
-
-
 def ended_early(after: int, *, has_restarted: bool) -> Conclusion:
     if has_restarted:
-        return _failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
-    return _failed(
+        return failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
+    return failed(
         f"the script ended before --rescue had followed {after} steps and {BATCHES} batches of each loader process, "
         f"and {COMPARED} more steps were recorded",
         f"cure: train for longer, or lower --rehearse-after or num_workers, unless {_SEE_ABOVE}",
@@ -74,12 +60,8 @@ def ended_early(after: int, *, has_restarted: bool) -> Conclusion:
     )
 
 
-def broken(cause: str, *, has_restarted: bool) -> Conclusion:
-    return _failed(f"the job broke {'after' if has_restarted else 'before'} the planned restart: {cause}")
-
-
 def apart(ranks: Sequence[int]) -> Conclusion:
-    return _failed(
+    return failed(
         f"{listed([f'rank {it}' for it in ranks], SHOWN)} made fewer updates than the others, which waited in vain",
         "cure: let all ranks skip the same updates, or --rescue cannot save this training",
     )
@@ -87,13 +69,13 @@ def apart(ranks: Sequence[int]) -> Conclusion:
 
 def without_rescue(problem: str) -> Conclusion:
     if problem == "not saved":
-        return _failed("--rescue could not save this training", _SEE_ABOVE)
-    return _failed("--rescue does not follow this training", f"{_SEE_ABOVE}; {_LOOP}")
+        return failed("--rescue could not save this training", _SEE_ABOVE)
+    return failed("--rescue does not follow this training", f"{_SEE_ABOVE}; {_LOOP}")
 
 
 def steps_aside(alert: str) -> Conclusion:
     cause = alert.removeprefix(STEPPING_ASIDE).partition(". The snapshot of step ")[0]
-    return _failed("after a failure, --rescue would step aside", cause)
+    return failed("after a failure, --rescue would step aside", cause)
 
 
 def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]) -> Conclusion:
@@ -120,7 +102,7 @@ def after_kill(passed: Conclusion, then: Take, now: Take, ranks: int) -> Conclus
     if not is_early and (then.style == "point" or RESUME in now.events):
         return _with_line(passed, "a worker was killed inside a step, and the job has resumed there")
     cure = "cure: use two workers or more, because a survivor saves the step" if ranks == 1 else _SEE_ABOVE
-    return _failed("after a kill inside a step, the job goes back to its last checkpoint", cure)
+    return failed("after a kill inside a step, the job goes back to its last checkpoint", cure)
 
 
 def also_same(passed: Conclusion, then: Take) -> Conclusion:
@@ -141,7 +123,7 @@ def differs(it: Difference, then: Take, first_step: int | None) -> Conclusion:
     if then.step is not None and first_step is not None and it.order[:2] == (0, 0):
         if first_step < then.step:
             cure = "cure: load the file of rdzv.rescue_point() at the start" if then.style == "point" else _SEE_ABOVE
-            return _failed(f"the script went on with step {first_step}, and not after step {then.step}", cure)
+            return failed(f"the script went on with step {first_step}, and not after step {then.step}", cure)
         if first_step > then.step + 1:
             return unfinished(
                 f"the script went on with step {first_step}, so it has loaded a checkpoint that is newer than the "
@@ -155,7 +137,7 @@ def differs(it: Difference, then: Take, first_step: int | None) -> Conclusion:
     if others := [other for other in it.suspects if other != it.name.removesuffix(LENGTH)]:
         lines.append(f"not restored: {listed(others, SHOWN)}")
     cure = _DATA if it.is_in_data else _cure(it, then.style)
-    return _failed("the training differs after a rescue", *lines, f"cure: {cure}")
+    return failed("the training differs after a rescue", *lines, f"cure: {cure}")
 
 
 def _cure(it: Difference, style: str) -> str:
@@ -205,10 +187,10 @@ def of_cover(then: Take, *, has_bucket: bool) -> list[str]:
 def costs(then: Take, now: Take, killed_at: float) -> str:
     """The first times of a round include its start."""
     followed = then.followed_s[2:] or then.followed_s[1:] or then.alone_s
-    step, alone = (_duration(then.updates * median(it)) for it in (followed, then.alone_s))
+    step, alone = (duration(then.updates * median(it)) for it in (followed, then.alone_s))
     return (
-        f"a step takes {step} with --rescue and {alone} without; a rescue takes {_duration(then.save_s)}, "
-        f"and a restart {_duration(now.moments[0].at - killed_at)} until the next update"
+        f"a step takes {step} with --rescue and {alone} without; a rescue takes {duration(then.save_s)}, "
+        f"and a restart {duration(now.moments[0].at - killed_at)} until the next update"
     )
 
 
@@ -226,7 +208,7 @@ def budget(rounds: Sequence[Sequence[Spent]], factor: int) -> list[str]:
         "a loader process": (max((it[0] for it in loaders), default=None), spent.LOADER_S),
     }
     texts = {
-        name: "not seen" if seconds is None else f"{_duration(seconds)} (budget {_duration(factor * limit)})"
+        name: "not seen" if seconds is None else f"{duration(seconds)} (budget {duration(factor * limit)})"
         for name, (seconds, limit) in figures.items()
     }
     if loaders:
@@ -239,7 +221,3 @@ def written(paths: Sequence[str]) -> str:
     if not paths:
         return "the script has written no file on this node"
     return f"the script has written {listed(paths, 2 * SHOWN)}; remove what the real job must not find"
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.1f} ms"

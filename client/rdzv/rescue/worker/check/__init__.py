@@ -4,7 +4,6 @@ steps.py        records the inputs, the loss and the gradients of each step, and
 carried.py      records which other tensors a step changes, such as an average, with the readings of samples.py
 differences.py  the parts of a step that can differ, and the causes that fit each; pure
 records.py      keeps these numbers in memory that the launcher holds. It needs no torch
-sketches.py     when two results count as equal, and the tolerance for rounding, also in a rehearsal; pure
 inputs.py       names the user's modules and the length of the data, if they differ from the last round's
 left_out.py     prints the values that the training changes and no rescue has
 stale_steps.py  names a change that was found too late for a saved step

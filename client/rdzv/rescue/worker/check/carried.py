@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from rdzv.rehearsal.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.observer import GraphPart, Watch
 from rdzv.rescue.worker.check.samples import Sampler, Samples
-from rdzv.rescue.worker.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.state import shards, tensors
 
 NAMED_MAX = 64  # tensors that existed before the step's epoch. Each object gets an equal share

@@ -26,13 +26,13 @@ from torch import Tensor
 
 from rdzv.api import worker
 from rdzv.compat.loaded_torch import infers_shapes
+from rdzv.rehearsal.sketches import Sketch, is_same, rounding_gap
 from rdzv.rescue.observer import spelled
 from rdzv.rescue.worker import launcher_link, messages
 from rdzv.rescue.worker.check import records
 from rdzv.rescue.worker.check.carried import Changes
 from rdzv.rescue.worker.check.differences import Difference, Part
 from rdzv.rescue.worker.check.records import StepRecord
-from rdzv.rescue.worker.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.worker.data import batch_marks
 from rdzv.rescue.worker.torch_hooks import TorchHooks
 from rdzv.state import accelerators, clock, exchange, finite, shards, tensors
@@ -44,17 +44,6 @@ EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
 NUMBERS = 8  # of a sketch
 LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a policy may be 0
 _SIGNS = random.Random(0).choices((-1, 1), k=251)  # a prime, so that they match the width of no row
-
-
-def kernels() -> Kernels:
-    """Return which rounding to expect. With `warn_only`, torch still runs its nondeterministic kernels."""
-    if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
-        return "deterministic"
-    return "gpu" if _uses_gpu() else "cpu"
-
-
-def _uses_gpu() -> bool:
-    return bool(torch.cuda.is_initialized() or accelerators.in_use())
 
 
 class StepCheck:
@@ -228,7 +217,8 @@ class StepCheck:
         kind, _, number = name.partition("#")
         if kind != BATCH and not is_same(then, now):
             is_later = self._is_rounded and step > min(self._compared)
-            if is_later or rounding_gap({name: then}, {name: now}, "gpu" if _uses_gpu() else kernels()) is not None:
+            kernels = "gpu" if accelerators.uses_gpu() else accelerators.kernels()
+            if is_later or rounding_gap({name: then}, {name: now}, kernels) is not None:
                 self._is_rounded, now = True, then
         if is_same(then, now):
             self._accept(step, kind)
@@ -241,7 +231,7 @@ class StepCheck:
     def _compare_changes(self, step: int, changes: Changes, *, is_replay: bool, is_exact: bool) -> None:
         earlier = self._earlier_changes[step]
         has_same_inputs = not (is_replay or self._is_rounded)
-        is_exact = is_exact and has_same_inputs and not _uses_gpu()
+        is_exact = is_exact and has_same_inputs and not accelerators.uses_gpu()
         if names := changes.frozen(earlier, is_exact=is_exact, is_replay=is_replay):
             self._reject(step - 1 if is_replay else step, Part.STATE, f"no longer changes {_some_of(names)}")
         elif has_same_inputs and (names := changes.with_other_values(earlier, "cpu" if is_exact else "gpu")):

@@ -1,8 +1,7 @@
 """The worker's part of `rdzvrun --rehearse`. This file is all that a rescue knows of it.
 
 recorder.py  records the steps after the rescued one
-census.py    finds and sketches values
-loads.py     does so for a data set, in the process that loads a batch
+loads.py     sketches a data set, in the process that loads a batch
 writes.py    notes which files the script writes
 records.py   what the launcher gets; rdzv.rescue.node.rehearsal compares it
 

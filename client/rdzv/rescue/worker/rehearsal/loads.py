@@ -20,9 +20,9 @@ from torch.utils.data import IterableDataset
 
 from rdzv.compat import loader_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.worker.check.sketches import Sketch
-from rdzv.rescue.worker.rehearsal.census import census, census_of_data
-from rdzv.rescue.worker.rehearsal.records import LoadRecord
+from rdzv.rehearsal.census import census, census_of_data
+from rdzv.rehearsal.records import LoadRecord
+from rdzv.rehearsal.sketches import Sketch
 
 
 def watch(

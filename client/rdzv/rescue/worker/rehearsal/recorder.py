@@ -1,39 +1,31 @@
-"""Record the steps after the rescued one, through torch's own hooks. The launcher compares the records."""
+"""Record the steps after the rescued one."""
 
 from __future__ import annotations
 
 import functools
-import json
 import os
-import pickle
-import signal
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import compress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.nn import Module
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 
-from rdzv.api import reporting
 from rdzv.api.worker import REHEARSAL
-from rdzv.compat import frames, patching, torch_private
+from rdzv.compat import frames
+from rdzv.rehearsal import reading
+from rdzv.rehearsal.records import COMPARED, LoadRecord, Moment
 from rdzv.rescue.worker import rehearsal
 from rdzv.rescue.worker.budget import meter
-from rdzv.rescue.worker.check.steps import kernels
 from rdzv.rescue.worker.rehearsal import loads
-from rdzv.rescue.worker.rehearsal.census import census, variables
-from rdzv.rescue.worker.rehearsal.records import BATCHES, COMPARED, PLAN, LoadRecord, Moment, Plan, Take
+from rdzv.rescue.worker.rehearsal.records import BATCHES, Plan, Take
 from rdzv.rescue.worker.stores.slots import reporter
-from rdzv.state import exchange, finite, generators, modules, tensors, updates
-from rendezvousd.common.whole_files import write_whole
-
-T = TypeVar("T")
+from rdzv.state import exchange, finite
 
 UNFOLLOWED = 30  # updates without the end of a step, until the rehearsal gives up
 GAP_STEPS = 16  # within which a gap begins, however slow the steps are
@@ -42,54 +34,29 @@ INTERVAL_S = 3600.0  # longer than any rehearsal, which ends its gap after a few
 WAIT_S = 60.0  # for the other ranks, besides the time of the recorded steps. One may have skipped this update
 
 
-class StepRecorder:
-    """The only one of its process."""
-
+class StepRecorder(reading.Reader):
     def __init__(self, folder: Path) -> None:
-        self._folder, self._events, self._has_trained = folder, set[str](), False
-        self._begin(self._read_plan())
+        super().__init__(folder)
+        self._events, self._has_trained = set[str](), False
+        self._begin()
         self._called: dict[int, Module] = {}  # since the last update
-        self._names: dict[int, str] = {}  # by id, at the last update
         self._updates = 0  # since the end of the last step
-        self._began_at, self._thread = 0.0, (os.getpid(), threading.get_ident())
+        self._began_at = 0.0  # of the present update, less the time aside until then
         self._loads: list[LoadRecord] = []  # since the last forward pass with gradients
         self._has_evaluated = False  # a pass without gradients has followed them
         loads.watch(folder, self._after_load, self._aside_of_load)
         rehearsal.listeners.append(self._after_step)
         rehearsal.observers.append(self._note)
-        stock = Module.__call__
 
-        def call(module: Module, /, *args: object, **named: object) -> object:
-            """torch's global hook gets no keywords, and torch.compile would meet it in each layer."""
-            if torch.compiler.is_compiling() or self._thread != (os.getpid(), threading.get_ident()):
-                return stock(module, *args, **named)
-            if Module.__call__ is stock:  # an inner layer, whose class has a wrapper around this function
-                return stock(module, *args, **named)
-            self._before_forward(module, {f"argument {at}": it for at, it in enumerate(args, 1)} | named)
-            with patching.replace(Module, "__call__", stock):
-                return stock(module, *args, **named)
-
-        def before_step(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> object:
-            return updates.before_step(lambda: self._before_update(optimizer), optimizer, args, options)
-
-        patching.replace(Module, "__call__", call)
-        register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
-
-    def _read_plan(self) -> Plan:
-        return Plan(**json.loads((self._folder / PLAN).read_text()))
-
-    def _begin(self, plan: Plan) -> None:
-        if plan.task == "exit":  # the script must not go on to save or upload a result, so none of its handlers runs
-            os._exit(0)
-        if plan.victim == int(os.environ["RANK"]):
-            os.kill(os.getpid(), signal.SIGKILL)
+    def _begin(self) -> None:
+        plan = Plan(**reading.read_plan(self._folder))
         self._plan, self._records, self._steps, self._due_at = plan, plan.task == "repeat", 0, 0
         self._take, self._next, self._present = Take(updates=plan.updates), Moment(), Moment()
         self._events.update(plan.seen)
         rehearsal.gaps = rehearsal.Gaps(interval_s=INTERVAL_S if rehearsal.GAP in plan.awaited else 0.0)
 
     def _note(self, event: str) -> None:
-        if self._thread == (os.getpid(), threading.get_ident()) and (self._has_trained or event == rehearsal.RESUME):
+        if self._is_followed() and (self._has_trained or event == rehearsal.RESUME):
             self._events.add(event)
             if event == rehearsal.END and self._plan.awaited:
                 self._finish("nothing new")
@@ -100,17 +67,13 @@ class StepRecorder:
         self._loads.append(load)
 
     def _before_forward(self, module: Module, inputs: dict[str, object]) -> None:
-        """A module without weights counts if it is a loss, and not if it prepares samples."""
-        is_loss = any(it.requires_grad for it in tensors.leaves(inputs))
         self._has_evaluated = not torch.is_grad_enabled()
-        if torch.is_grad_enabled() and (is_loss or next(module.parameters(), None) is not None):
+        if reading.trains(module, inputs):
             self._called[id(module)] = module
             self._next.loads, self._loads = self._next.loads + self._loads, []
             if self._records and not finite.is_capturing():
                 with self._aside():
-                    computed = {id(it): "" for it in tensors.leaves(inputs) if it.grad_fn is not None}
-                    named = ((f"{_kind(module)}.forward(), {name}", it) for name, it in inputs.items())
-                    self._next.inputs.append(census(named, computed))
+                    self._next.inputs.append(reading.of_inputs(module, inputs))
 
     def _before_update(self, optimizer: Optimizer) -> None:
         take, called, self._called, self._has_trained = self._take, list(self._called.values()), {}, True
@@ -119,46 +82,23 @@ class StepRecorder:
         with self._aside() as now:
             if called:  # otherwise this is another optimizer of the same update, or one that makes its state
                 self._updates += 1
-                (take.alone_s if self._records else take.followed_s).append(now - self._began_at)
-                self._present, self._next, self._began_at = self._next, Moment(), now
+                (take.alone_s if self._records else take.followed_s).append(now - self._aside_s - self._began_at)
+                self._present, self._next, self._began_at = self._next, Moment(), now - self._aside_s
                 self._present.at = now
                 for load in self._present.loads:
                     take.note(load, is_earlier=not self._records)
+                if self._records or take.early is None:
+                    self._read_state(self._present, called)
                 if self._records:
-                    take.moments.append(self._read(called))
+                    take.moments.append(self._present)
                 elif take.early is None:
-                    take.early = self._read(called)
+                    take.early = self._present
             if self._records:
-                self._read_optimizer(optimizer)
+                self._read_optimizer(self._present, optimizer)
         if len(take.moments) >= COMPARED * take.updates:
             self._finish()
         elif self._updates > UNFOLLOWED and not self._records:
             self._finish("not followed")
-
-    def _read(self, called: list[Module]) -> Moment:
-        moment, self._names = self._present, {}
-        owners = {self._new_owner(it): _inner(it) for it in called}
-        for owner, module in owners.items():
-            moment.weights |= census(module.named_parameters(owner), self._names)
-            moment.buffers |= census(module.named_buffers(owner), self._names)
-        moment.random, moment.variables = census(generators.read().items()), census(variables(), self._names)
-        moment.owners = {owner: self._names.get(id(it), "") for owner, it in owners.items()}
-        return moment
-
-    def _read_optimizer(self, optimizer: Optimizer) -> None:
-        moment, owner, weights = self._present, self._new_owner(optimizer), modules.optimized([optimizer])
-        groups = [{**it, "params": None} for it in optimizer.param_groups]
-        others = [None if self._names.get(id(it)) in moment.weights else it for it in weights]  # such as copies in fp32
-        state = {"param_groups": groups, "state": [optimizer.state.get(it) for it in weights], "params": others}
-        for name, part in state.items():  # one by one, because a load need not keep which objects are shared
-            for at, it in enumerate(part):
-                moment.optimizer |= census([(f"{owner}.{name}[{at}]", it)])
-        moment.gradients |= census((f"{owner}.params[{at}].grad", it.grad) for at, it in enumerate(weights))
-
-    def _new_owner(self, value: object) -> str:
-        kind, owners = _kind(value), self._present.owners
-        owners[name := f"{kind}#{len(owners)}" if kind in owners else kind] = self._names.get(id(value), "")
-        return name
 
     def _after_step(self, step: int | None, keep: Callable[[], bool]) -> None:
         take, plan, made, self._updates = self._take, self._plan, self._updates, 0
@@ -206,30 +146,16 @@ class StepRecorder:
 
     def _aside_of_load(self) -> AbstractContextManager[object]:
         """A loader's process must not use CUDA, and another thread must not stop the clock of the step."""
-        return self._aside() if self._thread == (os.getpid(), threading.get_ident()) else nullcontext()
-
-    @contextmanager
-    def _aside(self) -> Iterator[float]:
-        """Leave the block out of the time of the step, and yield when it begins."""
-        if torch.cuda.is_initialized():
-            torch.cuda.synchronize()
-        began_at = time.monotonic()
-        # Selective activation checkpointing raises an error for an operator that only its second pass has.
-        with reporting.phase("rehearsal"), torch_private.without_dispatch_modes():
-            yield began_at
-        self._began_at += time.monotonic() - began_at
+        return self._aside() if self._is_followed() else nullcontext()
 
     def _finish(self, problem: Any = "") -> None:
         """Hand the record in, and wait for the next plan."""
         take = self._take
         take.spent = replace(meter.present.spent) if problem else take.spent
-        take.kernels, take.problem, take.events = kernels(), problem, self._events
-        write_whole(self._folder / os.environ["RANK"], pickle.dumps(take))
+        take.problem, take.events = problem, self._events
         took_s = time.monotonic() - take.moments[0].at if take.moments else 0.0
-        with reporting.phase("rehearsal", timeout=WAIT_S + 2 * took_s):
-            while (plan := self._read_plan()).number == self._plan.number:
-                time.sleep(0.02)
-        self._begin(plan)
+        self._hand_in(take, self._plan, WAIT_S + 2 * took_s)
+        self._begin()
 
 
 def is_too_early(of_step: list[LoadRecord], waited: int) -> bool:
@@ -244,16 +170,6 @@ def is_too_early(of_step: list[LoadRecord], waited: int) -> bool:
         if not is_inside and it.last > max(it.processes, per_step) and waited <= 2 * wanted:
             return True
     return False
-
-
-def _inner(value: T) -> T | Module:
-    """Return the module inside the wrappers of DDP and torch.compile."""
-    children = dict(value.named_children()) if isinstance(value, Module) else {}
-    return _inner(*children.values()) if list(children) in (["module"], [torch_private.COMPILED]) else value
-
-
-def _kind(value: object) -> str:
-    return type(_inner(value)).__name__
 
 
 _recorder = functools.cache(StepRecorder)

@@ -17,10 +17,10 @@ import torch
 import rdzv
 from rdzv.api import worker as variables
 from rdzv.page.layout import Word
+from rdzv.rehearsal.sketches import Sketch, rounding_gap
 from rdzv.rescue.node.checks import Checks
 from rdzv.rescue.observer import Variables
 from rdzv.rescue.worker.check import steps
-from rdzv.rescue.worker.check.sketches import Sketch, rounding_gap
 from tests.rescue.unit.worker.loop_job import Notes, Script
 from tests.support.slow import slow
 

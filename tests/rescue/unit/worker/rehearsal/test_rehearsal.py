@@ -12,10 +12,12 @@ import pytest
 import torch
 
 from rdzv.node.cli.options import UsageError, parse
-from rdzv.rescue.node.rehearsal import comparison, verdict
-from rdzv.rescue.worker.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
+from rdzv.rehearsal import comparison
+from rdzv.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
+from rdzv.rehearsal.records import LoadRecord, Moment
+from rdzv.rescue.node.rehearsal import verdict
 from rdzv.rescue.worker.rehearsal.recorder import is_too_early
-from rdzv.rescue.worker.rehearsal.records import LoadRecord, Moment, Take
+from rdzv.rescue.worker.rehearsal.records import Take
 from tests.rescue.unit.worker.data_sets import Declared
 
 ROW = torch.linspace(1, 2, 64)

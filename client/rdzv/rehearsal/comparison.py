@@ -1,4 +1,4 @@
-"""Find the first difference between the steps of a rank before and after the restart. Pure.
+"""Find the differences between the steps of a rank before and after the restart. Pure.
 
 The resumed weights and optimizer, the inputs and the random state must be equal with any kernels. If they are, and the
 gradients differ only by rounding, the kernels are nondeterministic. Later results then cannot be compared.
@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from rdzv.rescue.worker.check.sketches import Sketch, Sketches, differing, distance, is_same, rounding_gap
-from rdzv.rescue.worker.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Take
+from rdzv.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Recording
+from rdzv.rehearsal.sketches import Sketch, Sketches, differing, distance, is_same, rounding_gap
 
 DRIFT = 0.1  # the difference of another value that rounding explains, as a part of what the compared steps change it by
 PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "data", "variables")  # causes first
@@ -37,7 +37,7 @@ class Difference:
         return self.moment, PARTS.index(self.part), self.rank
 
 
-def rounding(then: Take, now: Take) -> tuple[int, float] | None:
+def rounding(then: Recording, now: Recording) -> tuple[int, float] | None:
     """Return the first moment with other gradients and their relative difference, if rounding explains that."""
     for at, (one, other) in enumerate(zip(then.moments, now.moments, strict=True)):
         if differing(one.gradients, other.gradients):
@@ -46,7 +46,11 @@ def rounding(then: Take, now: Take) -> tuple[int, float] | None:
     return None
 
 
-def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) -> Difference | None:
+def first_difference(rank: int, then: Recording, now: Recording, rounds_at: int | None) -> Difference | None:
+    return next(differences(rank, then, now, rounds_at), None)
+
+
+def differences(rank: int, then: Recording, now: Recording, rounds_at: int | None) -> Iterator[Difference]:
     """`rounds_at`: the first moment of `rounding` on any rank."""
     suspects = lost_variables(then, now, is_exact=rounds_at is None)
     for at, part, one, other in _comparable(then, now, rounds_at, suspects):
@@ -56,7 +60,7 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
             if part == "inputs":  # the batch and all that is computed from it are effects
                 suspects = [it for it in suspects if then.moments[-1].variables[it].kind in ("int", "other")]
                 in_data += _unrestored_data(then, now, ("tensor", "other") if suspects else KINDS)
-            return Difference(
+            yield Difference(
                 moment=at,
                 part=part,
                 rank=rank,
@@ -66,10 +70,9 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
                 suspects=_one_of_each(in_data if part == "data" else in_data + suspects),
                 is_in_data=bool(in_data),
             )
-    return None
 
 
-def harmless(then: Take, now: Take, *, is_exact: bool) -> tuple[str, ...]:
+def harmless(then: Recording, now: Recording, *, is_exact: bool) -> tuple[str, ...]:
     """Return the script's own variables that were not restored. Call this if there is no difference."""
     own = filter(_VARIABLE.fullmatch, lost_variables(then, now, is_exact=is_exact))
     sizes = [name for _, one, other in _loads(then, now) for name in differing(one.after, other.after)]
@@ -77,11 +80,11 @@ def harmless(then: Take, now: Take, *, is_exact: bool) -> tuple[str, ...]:
     return (*own, *_one_of_each(caches + _unrestored_data(then, now, KINDS)))
 
 
-def lost_data(then: Take, now: Take) -> list[str]:
+def lost_data(then: Recording, now: Recording) -> list[str]:
     """Return the values of data sets that loads change, and that differ after the load of the same batch.
 
     An entry of a dictionary may be missing, as in a cache. A number is a timer unless it is reproducible: it advances
-    by the same amounts in both rounds, or it has gone back to values that it had before the rescue.
+    by the same amounts in both rounds, or it has gone back to values that it had before the save.
     """
     lost = []
     for name in sorted(then.changing, key=lambda it: (not it.endswith(LENGTH), it)):
@@ -98,14 +101,14 @@ def lost_data(then: Take, now: Take) -> list[str]:
     return lost
 
 
-def _unrestored_data(then: Take, now: Take, kinds: tuple[str, ...]) -> list[str]:
+def _unrestored_data(then: Recording, now: Recording, kinds: tuple[str, ...]) -> list[str]:
     """Return the values of these kinds that loads change, and that differ before the first compared load."""
     first = [(one.before, other.before) for _, one, other in _loads(then, now)[:1]]
     found = [name for one, other in first for name in differing(one, other) if one[name].kind in kinds]
     return [name for name in found if name in then.changing and not name.endswith(KEYS)]
 
 
-def _loads(then: Take, now: Take) -> list[tuple[int, LoadRecord, LoadRecord]]:
+def _loads(then: Recording, now: Recording) -> list[tuple[int, LoadRecord, LoadRecord]]:
     """Return the loads of the same samples in both rounds, with their moment. A resume may load others before them."""
     found = []
     for at, moments in enumerate(zip(then.moments, now.moments, strict=True)):
@@ -114,7 +117,7 @@ def _loads(then: Take, now: Take) -> list[tuple[int, LoadRecord, LoadRecord]]:
     return found
 
 
-def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
+def lost_variables(then: Recording, now: Recording, *, is_exact: bool) -> list[str]:
     """Return the values that the training changes, and that differ in the first and the last compared step.
 
     Tensors come first, and then counters. Timers are left out: they do not advance by the same amount in both rounds.
@@ -136,7 +139,7 @@ def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
 
 
 def _comparable(
-    then: Take, now: Take, rounds_at: int | None, lost: list[str]
+    then: Recording, now: Recording, rounds_at: int | None, lost: list[str]
 ) -> Iterator[tuple[int, str, Sketches, Sketches]]:
     """Yield the moment, the part, and the values of both rounds that must be equal."""
     early, last = then.early or Moment(), then.moments[-1]

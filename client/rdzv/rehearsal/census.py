@@ -21,8 +21,8 @@ from torch.utils.data import IterableDataset
 
 from rdzv.compat import bytecode, frames, torch_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.worker.check.sketches import Sketch, Sketches
-from rdzv.rescue.worker.rehearsal.records import KEYS, LENGTH
+from rdzv.rehearsal.records import KEYS, LENGTH
+from rdzv.rehearsal.sketches import Sketch, Sketches
 from rdzv.state import policy
 from rdzv.state.declared_values import DeclaredValues
 from rdzv.state.shards import local_of
@@ -68,7 +68,8 @@ def sketch(value: Any) -> Sketch | None:
     if isinstance(value, torch.Generator | random.Random):
         value = value.getstate()[1] if isinstance(value, random.Random) else value.get_state().tolist()
     if type(value) in (str, bytes) or (type(value) in (list, tuple) and CONSTANT.issuperset(map(type, value))):
-        return Sketch("other", str(zlib.crc32(ascii(value).encode())))
+        text = ascii(list(value) if type(value) is tuple else value)  # a load may turn one into the other
+        return Sketch("other", str(zlib.crc32(text.encode())))
     return None
 
 
