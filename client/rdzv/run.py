@@ -154,6 +154,13 @@ def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int
             print(f"rdzvrun: error: --rehearse needs rendezvousd in the workers' Python: {cure}", file=sys.stderr)
             return USAGE
         options, make = for_rehearsal(options), RehearsalNode
+    elif options.rehearse_resume:
+        from rdzv.rehearsal.resume import node
+
+        options, make = node.for_rehearsal(options), node.ResumeRehearsal
+        if text := node.obstacle(options, os.environ):
+            print(f"rdzvrun: error: {text}", file=sys.stderr)
+            return USAGE
     aio.run(run_node(options, began_at, make, _terminal if os.isatty(2) else None))
 
 

@@ -23,7 +23,8 @@ NAVIGATION = {
         "install quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
     ),
     "frameworks": (
-        "checkpoints hugging-face-and-lightning other-frameworks wandb-and-tensorboard progress-drains-and-store"
+        "checkpoints rehearse-a-resume hugging-face-and-lightning other-frameworks wandb-and-tensorboard"
+        " progress-drains-and-store"
     ),
     "clusters": ("ssh slurm kubernetes spot-instances endpoints daemon tokens-and-tls daemon-loss gpu bad-hosts"),
     "concepts": (

@@ -205,6 +205,27 @@ def around_next(function: Callable[[Callable[[Any], Any], Any], Any]) -> patchin
     return patching.wrap(dataloader._BaseDataLoaderIter, "__next__", function)
 
 
+def after_each_batch(call: Callable[[Any, object, int | None], object]) -> None:
+    """Call a function when any DataLoader has returned a batch: with its iterator, the indexes, which are None for a
+    stream, and the epoch of its sampler."""
+
+    def next_index(stock: Callable[[Any], object], batches: Any) -> object:
+        ahead = batches._num_workers * (getattr(batches, "_prefetch_factor", None) or 0)
+        vars(batches).setdefault("rdzv_asked", deque(maxlen=1 + ahead)).append(indexes := stock(batches))
+        return indexes
+
+    def next_batch(stock: Callable[[Any], object], batches: Any) -> object:
+        batch, sampler = stock(batches), batches._index_sampler
+        while not hasattr(sampler, "epoch") and (inner := {"sampler", "batch_sampler"} & set(dir(sampler))):
+            sampler = getattr(sampler, min(inner))
+        is_stream, epoch = isinstance(batches._dataset, dataloader.IterableDataset), getattr(sampler, "epoch", None)
+        call(batches, None if is_stream else last_indexes(batches), epoch if isinstance(epoch, int) else None)
+        return batch
+
+    patching.wrap(dataloader._BaseDataLoaderIter, "_next_index", next_index)
+    around_next(next_batch)
+
+
 def data_of(batches: Any) -> object:
     return batches._dataset
 

@@ -47,6 +47,7 @@ COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 MORE = {
     "--rescue": "../rescue/overview.md",
     "--rehearse": "../rescue/rehearsal.md",
+    "--rehearse-resume": "../frameworks/rehearse-a-resume.md",
     "--rescue-interval": "../rescue/snapshots.md#the-interval",
     "--rescue-write-interval": "../rescue/costs.md#storage",
     "--rescue-bandwidth": "../rescue/costs.md#network",

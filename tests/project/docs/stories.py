@@ -235,6 +235,12 @@ def a_rehearsal_fails(jobs: JobHarness) -> str:
     return _ended(_start(jobs, "--rehearse", "--nproc-per-node=2", _edited_loop(jobs, CLOCK)), 1)
 
 
+@story
+def a_resume_is_rehearsed(jobs: JobHarness) -> str:
+    script = str(ROOT / "tests/support/e2e/workers/resuming.py")
+    return _ended(_start(jobs, "--rehearse-resume", "--nproc-per-node=2", script, "moments"), 1)
+
+
 @timed
 def the_resume_differs(jobs: JobHarness) -> str:
     return _killed(jobs, _edited_loop(jobs, CLOCK), after="batch 9")

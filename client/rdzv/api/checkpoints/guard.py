@@ -13,7 +13,7 @@ import json
 import os
 import threading
 import time
-from typing import Any
+from typing import Any, Protocol
 
 from rdzv.api.checkpoints import file_events, names
 from rdzv.page import mine, saves
@@ -23,6 +23,20 @@ NAP_S = 0.02
 END_BYTES = 1 << 16  # that a copy must share with a checkpoint. The end of torch's files has their checksums
 _OF_IMPORTS = (".pyc", ".py", ".so")
 _comparing = threading.local()
+
+
+class Guard(Protocol):
+    """All paths are real."""
+
+    @property
+    def is_active(self) -> bool: ...
+
+    def has(self, path: str) -> bool:
+        """Return whether a rename of this path may be a change."""
+
+    def before_change(self, path: str) -> None: ...
+
+    def note_read(self, path: str) -> None: ...
 
 
 class _Guard:
@@ -50,8 +64,15 @@ class _Guard:
                     ):
                         self.paths.setdefault(path, path)
 
+    @property
+    def is_active(self) -> bool:
+        return bool(self.paths and self.page.words[Word.GUARD])
+
+    def has(self, path: str) -> bool:
+        return path in self.paths
+
     def before_change(self, path: str) -> None:
-        """`path` is real. A link to a checkpoint may be replaced, and a folder may get further files."""
+        """A link to a checkpoint may be replaced, and a folder may get further files."""
         if not os.path.lexists(path):
             return
         for real, named in self.paths.items():
@@ -89,7 +110,7 @@ def _end_of(path: str, size: int) -> bytes:
         return file.read()
 
 
-_guards: list[_Guard] = []  # at most one
+_guards: list[Guard] = []
 
 
 def watch() -> None:
@@ -97,28 +118,33 @@ def watch() -> None:
     if (page := mine.open_page()) is None:
         return
     with contextlib.suppress(OSError, ValueError), open(page.path + GUARDED, "rb") as file:
-        _guards.append(_Guard(page, json.load(file)))
-        file_events.listen(_audit)
+        add(_Guard(page, json.load(file)))
+
+
+def add(guard: Guard) -> None:
+    _guards.append(guard)
+    file_events.listen(_audit)
 
 
 def is_active() -> bool:
-    if _guards and not (_guards[0].paths and _guards[0].page.words[Word.GUARD]):
-        _guards.clear()
-        file_events.drop(_audit)
+    if _guards and not all(guard.is_active for guard in _guards):
+        _guards[:] = [guard for guard in _guards if guard.is_active]
+        if not _guards:
+            file_events.drop(_audit)
     return bool(_guards)
 
 
 def before_change(path: str) -> None:
     """Return when this file or folder may be overwritten."""
     if path and is_active():
-        for guard in _guards:
+        for guard in tuple(_guards):
             guard.before_change(os.path.realpath(path))
 
 
 def note_read(path: str) -> None:
     if path and is_active():
         real = os.path.realpath(path)
-        for guard in _guards:
+        for guard in tuple(_guards):
             guard.note_read(os.path.join(real, ".metadata") if os.path.isdir(real) else real)
 
 
@@ -137,7 +163,7 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
                 note_read(path)
         elif name == "os.rename":
             _before_removal(os.fsdecode(args[1]))
-            if any(os.path.realpath(path) in guard.paths for guard in _guards):  # a rotation would lose it next
+            if any(guard.has(os.path.realpath(path)) for guard in _guards):  # a rotation would lose it next
                 _before_removal(path)
         elif args[1:] in ((), (None,), (-1,)):  # a call with the descriptor of a folder is a part of `shutil.rmtree`
             _before_removal(path)
@@ -149,7 +175,7 @@ def _before_program(command: Any) -> None:
         words = [os.fsdecode(word) for word in (command if isinstance(command, list | tuple) else (command,))]
         for word in {*words, *(part.strip("'\"") for part in " ".join(words).split())}:
             path = os.path.realpath(word.rpartition("=")[2] if word.startswith("-") else word)
-            for guard in _guards:
+            for guard in tuple(_guards):
                 guard.note_read(path)
 
 

@@ -34,13 +34,13 @@ def candidates(path: Path, limit: int) -> list[Path]:
         return [path]
     if (tracked := megatron.tracked(path)) is not None:  # the later ones are named as incomplete
         return [tracked, *(it for it in entries if megatron.iteration(it) > megatron.iteration(tracked))]
-    is_one = _is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
+    is_one = is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
     # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
     has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-")
     is_state = layouts.random_states(path) and not any(names.is_numbered(it.name) for it in entries)
     if is_one and (has_inner or is_state):
         return [path]
-    found = [entry for entry in entries if _is_candidate(entry)]
+    found = [entry for entry in entries if is_candidate(entry)]
     rivals = [it for it in found if it.is_dir() or names.is_checkpoint(names.stem(it.name) or "")]
     if is_one and all(it.is_dir() and deepspeed.model_file(it) and not names.is_numbered(it.name) for it in rivals):
         return [path]  # DeepSpeed finds a tag without a step by itself
@@ -137,13 +137,13 @@ def others(directory: Path, known: Container[Path]) -> Iterator[Path]:
         for name, is_folder in found:
             if not names.is_temporary(name) and (path := folder / name) not in known:
                 with suppress(OSError):
-                    if _is_candidate(path) and not names.CONTAINER.fullmatch(name):
+                    if is_candidate(path) and not names.CONTAINER.fullmatch(name):
                         yield path
                     elif is_folder and depth < DEPTH:
                         folders.append((path, depth + 1))
 
 
-def _is_candidate(path: Path) -> bool:
+def is_candidate(path: Path) -> bool:
     """Return whether an entry of a directory is worth reading."""
     name = path.name
     if not path.is_dir():

@@ -202,7 +202,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rehearse-after",
             "N",
-            "with --rehearse, train at least this many steps before the rescue (7)",
+            "with --rehearse, train at least this many steps before the rescue (7); with --rehearse-resume, before a "
+            "checkpoint counts (0)",
             whole(2),
             ours=True,
         ),
@@ -304,6 +305,14 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "PATH",
             "the folder in which --resume-args looks for the script's newest complete checkpoint",
             as_checkpoint_dir,
+            ours=True,
+        ),
+        Argument(
+            "rehearse-resume",
+            None,
+            "train to the first checkpoint, kill a worker, restart, and exit with 0 if the script resumes where it was",
+            boolean,
+            variable=False,
             ours=True,
         ),
         Argument(

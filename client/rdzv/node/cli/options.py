@@ -114,6 +114,7 @@ class Options(NodeOptions):
     rescue_command: str = ""  # see Owner in rdzv.rescue.storage.core.owner
     rescue_run: str = ""  # the same
     rehearse: bool = False
+    rehearse_resume: bool = False
     rehearsed_bucket: str = ""  # that of the real job; a rehearsal only tries its keys
     rehearse_after: int = 7  # a prime, so that the rescue is inside the cycles of a script
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto
@@ -134,6 +135,11 @@ class Options(NodeOptions):
     def branches(self) -> bool:
         """Return whether the job only reads the training of --rescue-from."""
         return self.rescue_settings == "new" or bool(self.rescue_export)
+
+    @property
+    def is_trial(self) -> bool:
+        """Return whether the job only tries something, and ends with its own verdict."""
+        return self.self_test or self.rehearse or self.rehearse_resume
 
     @property
     def drains(self) -> bool:
@@ -166,6 +172,8 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
         **_plain_fields(line, environ), training_script=line.script, training_script_args=line.script_args
     )
     options = replace(options, service=service, needs=needs, ready_command=line.text("ready_command"))
+    if options.rehearse_resume and "rehearse_after" not in line.given:
+        options = replace(options, rehearse_after=0)
     options = _with_rendezvous(options, line, environ, notes)
     options = _with_workers(options, line, environ, notes)
     if options.has_services and options.standalone:
@@ -352,11 +360,17 @@ def _with_lineage(options: Options, entry: EntryPoint, environ: Mapping[str, str
 
 def _rescue(line: CommandLine) -> bool:
     rescue = line.flag("rescue") or line.flag("rehearse") or branch_option(line) is not None
-    if "rehearse_after" in line.given and not line.flag("rehearse"):
-        line.given["rehearse_after"].refuse("it is for --rehearse; add that option")
-    if line.flag("rehearse") and (line.flag("self_test") or line.fields().get("recovery") == "inprocess"):
+    if "rehearse_after" in line.given and not (line.flag("rehearse") or line.flag("rehearse_resume")):
+        line.given["rehearse_after"].refuse("it is for --rehearse and --rehearse-resume; add one of them")
+    is_inprocess = line.fields().get("recovery") == "inprocess"
+    if line.flag("rehearse_resume") and (rescue or is_inprocess or line.flag("self_test")):
+        raise UsageError(
+            "--rehearse-resume tries a script's own checkpoints: give it without --rescue, --rehearse, --self-test and "
+            "--recovery=inprocess"
+        )
+    if line.flag("rehearse") and (line.flag("self_test") or is_inprocess):
         raise UsageError("--rehearse tries --rescue on a script: give it without --self-test and --recovery=inprocess")
-    if rescue and line.fields().get("recovery") == "inprocess":
+    if rescue and is_inprocess:
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
         )

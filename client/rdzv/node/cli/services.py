@@ -11,7 +11,7 @@ from rendezvousd.common.values import is_whole
 
 # As with ${local_rank}, a second dollar sign escapes a macro.
 _MACRO = re.compile(r"\$(\$)?\{(rank0_host|service_index|hosts\.[^}]*)\}")
-_NOT_WITH_SERVICES = ("self_test", "rehearse", "rescue_export", "late_seats")
+_NOT_WITH_SERVICES = ("self_test", "rehearse", "rehearse_resume", "rescue_export", "late_seats")
 _NOT_FOR_SERVICE = ("needs", "role", "wrap", "rescue", "virtual_local_rank")
 _OF_TRAINERS = (
     *("nnodes", "max_restarts", "node_multiple", "segment_size", "outage_timeout"),

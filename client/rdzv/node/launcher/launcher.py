@@ -182,7 +182,7 @@ class Launcher(NodeDriver):
             notes += await self._reporter.write(self._agent, self._exit.result(), notes)
         await self._parts.hosted.end()
         has_failed = self._exit.result().is_outcome and self._exit.result().code
-        if has_failed and not (self._options.rehearse or self._options.self_test):
+        if has_failed and not self._options.is_trial:
             self._why_line = await self._parts.hosted.why_line()
         return notes
 

@@ -154,6 +154,12 @@ GUARD_HOOKS = (
     f"safetensors:safe_open={_OBSERVER}:load_tensors",
     f"safetensors.torch:safe_open={_OBSERVER}:load_tensors",
 )
+_RECORDER = "rdzv.rehearsal.resume.recorder:begin_recording"
+REHEARSAL_HOOKS = (
+    "early=rdzv.rehearsal.resume.protection:watch",
+    f"torch.optim.optimizer:Optimizer.__init__={_RECORDER}",
+    f"torch.utils.data.dataloader:DataLoader.__init__={_RECORDER}",
+)
 END_HOOKS = ("own_end=rdzv.page.counting:note_end",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 
@@ -187,6 +193,8 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
         hooks += SAVE_HOOKS
     if (options.counts_steps or options.hang_limits.exist) and can_hook:
         hooks += END_HOOKS
+    if options.rehearse_resume and can_hook:
+        hooks += REHEARSAL_HOOKS
     if can_seat_late(options, environ):
         hooks.append("start=rdzv.inprocess.before_loop:watch")
     return tuple(hooks)

@@ -98,7 +98,7 @@ class SshJob:
         if not self._plan.outlives_command:
             async with own_daemon(self._plan, self._screen, self._address) as self._port:
                 code = await self._run_at((Endpoint(LOOPBACK, self._port),))
-            if self._outcome and not (self._options.self_test or self._options.rehearse):
+            if self._outcome and not self._options.is_trial:
                 self._screen.last_line = await why_line(self._options.run_id, self._job_uid, os.environ)
             return code
         credentials.use(self._options.rdzv_conf.credentials)
@@ -428,7 +428,7 @@ class SshJob:
                 self._screen.warn(f"the job may go on on {listed(unreached)}; to cancel it: {close}")
         if self._sight.has_ended and self._sight.explain and not self._screen.has_outcome:
             self._screen.inform(self._sight.explain)  # no launcher had a link at its end
-        has_own_result = self._options.self_test or self._options.rehearse
+        has_own_result = self._options.is_trial
         return course.exit_code(None if has_own_result else self._outcome, list(self._codes.values()), self._signal)
 
     def _handle_signals(self) -> None:

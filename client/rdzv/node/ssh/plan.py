@@ -180,7 +180,8 @@ def _refuse_others(line: CommandLine) -> None:
     if line.text("rdzv_endpoint"):
         why = "runs no daemon if it has an endpoint; leave it out"
         refused |= dict.fromkeys(("master_port", "local_addr"), why)
-        refused |= dict.fromkeys(("self_test", "rehearse"), "would leave it running at the endpoint; leave that out")
+        trials = ("self_test", "rehearse", "rehearse_resume")
+        refused |= dict.fromkeys(trials, "would leave it running at the endpoint; leave that out")
     else:
         refused |= dict.fromkeys(("host_daemon", "service", "needs"), _NEEDS_ENDPOINT)
     for dest, why in refused.items():

@@ -81,7 +81,7 @@ class _Wrapper:
         self, settings: WrapSettings, command: subprocess.Popen[bytes], listener: socket.socket, signals: Signals
     ) -> None:
         self._settings, self._command, self._listener, self._signals = settings, command, listener, signals
-        self._course = WrapProgress(rehearses="rehearse" in settings.options)
+        self._course = WrapProgress(rehearses=not {"rehearse", "rehearse_resume"}.isdisjoint(settings.options))
         self._unknown: list[socket.socket] = []  # they have not sent the secret yet
         self._escorts: list[socket.socket] = []
         self._helpers: set[int] = set()  # they have run beside a launcher that ended before the command did

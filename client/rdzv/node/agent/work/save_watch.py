@@ -59,6 +59,7 @@ class Save(Struct, frozen=True, kw_only=True):
     step: int  # as in News
     files: tuple[News, ...]  # the beginning of each call, with the inodes from its end
     ended_at: float
+    began_at: float = 0.0
     is_cut: bool = False  # its worker has ended before a step or a pause, so further files may have been due
 
     @property
@@ -98,7 +99,7 @@ class SaveWatch:
     def _add_file(self, file: News, now: float) -> None:
         if self.current is not None and self.current.mark != file.mark:
             self.close()
-        save = self.current or Save(mark=file.mark, step=file.step, files=(), ended_at=now)
+        save = self.current or Save(mark=file.mark, step=file.step, files=(), ended_at=now, began_at=self.began_at)
         others = [other for other in save.files if not (other.has_failed and other.path == file.path)]
         self.current = replace(save, files=(*others, file)[-FILES_MAX:], ended_at=now)
         self.is_unfinished = True

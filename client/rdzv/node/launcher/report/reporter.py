@@ -36,7 +36,7 @@ class ReportWriter:
         self._environ = environ
         self._argv = argv
         self._began_at = began_at
-        self._is_wanted = options.log_dir != os.devnull and not options.rehearse and not options.self_test
+        self._is_wanted = options.log_dir != os.devnull and not options.is_trial
         self._is_writer = False
         self._page = b""  # empty: there is no daemon
         self._session: Session | None = None  # of the daemon that has sent the page

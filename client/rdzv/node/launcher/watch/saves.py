@@ -112,7 +112,7 @@ class Saves:
         self._changed = asyncio.Event()
         self._workers: dict[int, _Worker] = {}  # by local rank
         self._round, self._round_uid = 0, ""
-        self._own = Checkpoints()  # that this node has seen, in any round
+        self.own = Checkpoints()  # that this node has seen, in any round
         self._is_shared, self._shared_at = True, -math.inf
         self._log = SaveLog(options, agent, apply)
         self.requests = SaveRequests(pages, agent, inform, self.poll)
@@ -120,7 +120,8 @@ class Saves:
         self._guarded: list[str] = []  # in the next or the present round
         self._world_size = 0
         self._last: tuple[Checkpoint, float] | None = None  # the newest of this round, and when its save ended
-        self._followed = self._own
+        self.last_save_s = 0.0  # the duration of that save
+        self._followed = self.own
         self._was_asked = False
         self._asked_at = self._answered_at = 0.0
         self._is_stopping = False
@@ -173,9 +174,24 @@ class Saves:
         elif is_asked:
             self._changed.set()  # the time that this node has left may have changed
 
+    @property
+    def steps(self) -> int:
+        """The most that a worker has made in this round."""
+        return max((mark_of(worker.page.words) for worker in self._workers.values()), default=0)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether `own` has all that the workers have begun to save."""
+        self.poll()
+        return not any(it.watch.calls or it.watch.current or it.is_pending for it in self._workers.values())
+
+    def loads_of(self, local_rank: int) -> list[News]:
+        """Return the last ones before its first step."""
+        return self._workers[local_rank].loads if local_rank in self._workers else []
+
     def _follow_record(self) -> None:
         known = self._agent().remembered.checkpoints
-        self._log.follow(known if self._is_shared else known.merge(self._own))
+        self._log.follow(known if self._is_shared else known.merge(self.own))
 
     async def run(self) -> None:
         while True:
@@ -321,19 +337,21 @@ class Saves:
                 self._log.lacks_path(str(saved.path))
         own = Checkpoints(saved=save_entries.entries_of(found, common, is_cut=save.is_cut))
         self._add_own(own)
-        best, known = own.newest, self._agent().remembered.checkpoints.merge(self._own).newest
+        best, known = own.newest, self._agent().remembered.checkpoints.merge(self.own).newest
         is_worth = best is not None and known is not None and (best.worth >= known.worth or known.mark == best.mark)
         if best is not None and is_worth and (self._last is None or self._last[0].mark <= save.mark):
+            is_same = self._last is not None and self._last[0].mark == save.mark
+            self.last_save_s = max(self.last_save_s * is_same, save.ended_at - save.began_at)
             self._last = best, save.ended_at
 
     def _add_own(self, seen: Checkpoints) -> None:
-        self._own, self._is_shared = self._own.merge(seen), False
+        self.own, self._is_shared = self.own.merge(seen), False
         self._follow_record()
 
     def _share(self, now: float) -> None:
         if not self._is_shared and (now >= self._shared_at + SHARE_S or self._was_asked or self._is_stopping):
             self._is_shared, self._shared_at = True, now
-            self._apply(facts.CheckpointsSeen(self._own))
+            self._apply(facts.CheckpointsSeen(self.own))
 
     # -------------------------------------------------------------------------------------------- planned changes
 

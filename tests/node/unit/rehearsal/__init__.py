@@ -1,0 +1,1 @@
+"""The rehearsal of a script's own resume."""
