@@ -33,6 +33,7 @@ class Layout:
 
     launchers: int
     workers: int  # of each launcher
+    shrinks: bool = False  # the last launcher drains when the file `drain` appears, and the job goes on
 
     @property
     def ranks(self) -> int:
@@ -106,7 +107,7 @@ def run(
     job = Job(log.read_text(errors="replace"), [Mark(**json.loads(line)) for line in lines])
     if None in codes:
         raise Failed("it has not ended in time")
-    if wrong := [it for it in codes if it != code]:
+    if wrong := [it for it in codes[: len(codes) - layout.shrinks] if it != code]:
         errors = re.findall(r"\b[A-Z][A-Za-z]*Error\b", job.console)
         raise Failed(" ".join([f"exit code {wrong[0]}", *errors[:1]]))
     return job
@@ -136,11 +137,13 @@ def _nodes(layout: Layout) -> list[tuple[list[str], dict[str, str]]]:
     workers = f"--nproc-per-node={layout.workers}"
     if layout.launchers == 1:
         return [(["--standalone", workers], {})]
-    options = [workers, f"--nnodes={layout.launchers}", f"--rdzv-endpoint=127.0.0.1:{_free_port()}", "--rdzv-id=check"]
-    return [
-        ([*options, f"--node-name=node-{number}", f"--node-rank={number}"], _as_own_host(number))
-        for number in range(layout.launchers)
-    ]
+    sizes = f"{layout.launchers - layout.shrinks}:{layout.launchers}"
+    options = [workers, f"--nnodes={sizes}", f"--rdzv-endpoint=127.0.0.1:{_free_port()}", "--rdzv-id=check"]
+    nodes = [([*options, f"--node-name=node-{number}"], _as_own_host(number)) for number in range(layout.launchers)]
+    if layout.shrinks:
+        nodes[-1][0].extend(("--drain-file=drain", "--host-daemon=never"))
+        return nodes
+    return [([*words, f"--node-rank={number}"], own) for number, (words, own) in enumerate(nodes)]
 
 
 def _as_own_host(number: int) -> dict[str, str]:

@@ -6,6 +6,7 @@ import enum
 import functools
 import importlib.util
 import itertools
+import math
 import re
 import tempfile
 from collections.abc import Callable
@@ -70,6 +71,11 @@ def expect(holds: object, otherwise: str) -> None:
 def calm_weights(layout: Layout) -> str:
     """Return the result of the training without a fault."""
     return str(run(f"training-{layout.ranks}", layout, TRAIN).value("weights"))
+
+
+@functools.cache
+def calm_trainer(layout: Layout) -> Job:
+    return run("trainer-calm", layout, WORKERS / "trainer.py")
 
 
 def expect_same_training(job: Job, layout: Layout) -> None:
@@ -213,11 +219,22 @@ def compile_cache(machine: Machine) -> str:
 
 @row(Needs.TRAINER)
 def trainer(machine: Machine) -> str:
-    calm = run("trainer-calm", machine.layout, WORKERS / "trainer.py")
+    calm = calm_trainer(machine.layout)
     job = run("trainer", machine.layout, RESTART, WORKERS / "trainer.py", "kill")
     job.value("fault")
     expect(job.value("weights") == calm.value("weights"), "the weights differ from those of a run without the kill")
     return "Trainer resumes after a kill, to the same weights"
+
+
+@row(Needs.TRAINER, Needs.PEERS)
+def trainer_resize(machine: Machine) -> str:
+    calm = calm_trainer(machine.layout)
+    job = run("trainer-resize", Layout(2, 1, shrinks=True), WORKERS / "trainer.py", "drain")
+    steps, sizes = zip(*(mark.value for mark in job.marks if mark.name == "step" and mark.rank == 0), strict=True)
+    expect({*sizes} == {1, 2}, "it has not changed its size")
+    expect(steps == tuple(range(1, 21)), "it has repeated steps, so the trainer has not saved when it was asked")
+    expect(math.isclose(job.value("moved"), calm.value("moved"), rel_tol=1e-3), "it ends with other weights")
+    return "Trainer saves for a drain, and keeps its training on one rank"
 
 
 @row()

@@ -2,6 +2,8 @@
 
 import os
 import sys
+import time
+from pathlib import Path
 from typing import Any
 
 import common
@@ -9,6 +11,7 @@ import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
+FAULT = "".join(sys.argv[1:])
 FAULTY_STEP = 12
 
 
@@ -23,8 +26,12 @@ class Model(torch.nn.Module):
 
 class Faults(TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if state.global_step == FAULTY_STEP:
-            common.cause_fault("".join(sys.argv[1:]))
+        common.mark("step", (state.global_step, args.world_size))
+        if FAULT == "drain" and state.global_step >= FAULTY_STEP and args.world_size > 1:
+            Path("drain").touch()
+            time.sleep(1)  # until the launcher has seen it
+        elif state.global_step == FAULTY_STEP:
+            common.cause_fault(FAULT)
 
 
 arguments = TrainingArguments(
@@ -41,3 +48,7 @@ model = Model()
 trainer = Trainer(model=model, args=arguments, train_dataset=rows, callbacks=[Faults()])
 trainer.train(resume_from_checkpoint=get_last_checkpoint("out") if os.path.isdir("out") else None)
 common.mark_weights(model)
+common.mark(
+    "moved",
+    sum((now.cpu() - then).norm().item() for now, then in zip(model.parameters(), Model().parameters(), strict=True)),
+)
