@@ -84,6 +84,8 @@ CASES = [
         [{"last.pt": whole(epoch=n), f"epoch_{n}.pt": {"model": W, "epoch": n}} for n in (1, 2)],
         "last.pt",
     ),
+    case("named_as_a_tag", [{"latest": whole(step=n)} for n in (1, 2)], "latest"),
+    case("adapter", [{"adapter.pt": {"q.lora_A": torch.ones(2)}}] * 2, "adapter.pt", near=None),
     case("rare_state", [{"last.pt": whole(step=5)}, *({f"step_{n}.pt": W} for n in range(6, 60))], "last.pt"),
     case("best_weights", [{"last.ckpt": whole(epoch=3)}, {"best.ckpt": {"model": W, "epoch": 3}}], "last.ckpt"),
     case("nemo", [{"epoch=3-last.ckpt": lightning(3), "epoch=3-last-EMA.ckpt": lightning(3)}], "epoch=3-last.ckpt"),

@@ -12,7 +12,8 @@ DEPTH = 3
 MEMBERS_MAX = 256  # of one container. It may be a data set
 _SCALARS = (str, bytes, int, float, type(None))
 _WEIGHTS = re.compile(
-    r"(.*\.)?(weights?|bias)(_\w+)?|model|net|network|module|_?param(eter)?s|state_dict|(model|net)_(state|weights)\w*"
+    r"(.*\.)?((weights?|bias)(_\w+)?|lora_\w+)"
+    r"|model|net|network|module|_?param(eter)?s|state_dict|(model|net)_(state|weights)\w*"
 )
 # The keys under which scripts save their position.
 _STEPS = ("global_step", "global_steps", "step", "steps", "iter_num", "iteration", "iter")

@@ -12,6 +12,7 @@ from rdzv.api.checkpoints import files
 from rdzv.api.checkpoints.files import Incomplete, attribute
 
 LATEST = "latest"
+TAG_BYTES = 256  # at most, as the name of a folder
 _MODEL = re.compile(r"(zero_pp_rank_\d+_)?mp_rank_(\d+)_model_states\.pt")
 _OPTIMIZER = re.compile(r"(?:bf16_)?zero_pp_rank_(\d+)_mp_rank_(\d+)_optim_states\.pt")
 
@@ -21,10 +22,15 @@ def model_file(folder: Path) -> Path | None:
     return min((it for it in folder.glob("*_model_states.pt") if _MODEL.fullmatch(it.name)), default=None)
 
 
+def is_tag_file(path: Path) -> bool:
+    """A script may give the same name to its whole state."""
+    return path.name == LATEST and path.is_file() and path.stat().st_size <= TAG_BYTES
+
+
 def latest_tag(directory: Path) -> Path | None:
     """Return the folder that `latest` names. None: there is no such file, or it is empty."""
     latest = directory / LATEST
-    name = latest.read_text(errors="replace").strip() if latest.is_file() else ""
+    name = latest.read_text(errors="replace").strip() if is_tag_file(latest) else ""
     return directory / name if name and "\0" not in name else None
 
 

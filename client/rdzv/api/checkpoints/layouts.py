@@ -97,6 +97,11 @@ def folder_of(path: Path) -> Path | None:
     return found
 
 
+def is_last_file(path: Path) -> bool:
+    """Return whether this is one of LAST_FILES."""
+    return deepspeed.is_tag_file(path) if path.name == deepspeed.LATEST else path.name in LAST_FILES and path.is_file()
+
+
 def last_file(path: Path) -> Path:
     """Return the file whose existence shows that this save has finished. Raises Incomplete, OSError."""
     if not path.is_dir():
@@ -119,7 +124,7 @@ def last_file(path: Path) -> Path:
 def read_content(path: Path) -> Content:
     """Return what a file holds, or the last file of a folder. Raises Incomplete, OSError."""
     last = last_file(path)
-    return Content() if last.name in (*LAST_FILES, megatron.TRACKER) else files.read_content(last)
+    return Content() if is_last_file(last) or last.name == megatron.TRACKER else files.read_content(last)
 
 
 def identify(path: Path, content: Content | None = None) -> Checkpoint:
@@ -150,7 +155,7 @@ def verify(checkpoint: Checkpoint, before: Checkpoint | None, world_size: int = 
         if before is not None and before.parts and names.counters(folder.name):
             _require_all(folder, list(checkpoint.parts), before.path, list(before.parts), world_size)
         return None
-    if (folder / deepspeed.LATEST).is_file() or deepspeed.model_file(folder) is not None:
+    if deepspeed.is_tag_file(folder / deepspeed.LATEST) or deepspeed.model_file(folder) is not None:
         tag = deepspeed.latest_tag(folder) or folder
         deepspeed.check_tag(tag)
         paths = [it for it in paths if it.parent == tag or it.parent == folder or not deepspeed.model_file(it.parent)]
@@ -366,7 +371,7 @@ LAYOUTS = (
     ),
     Layout(
         "DeepSpeed's tags",
-        lambda it: (it / deepspeed.LATEST).is_file(),
+        lambda it: deepspeed.is_tag_file(it / deepspeed.LATEST),
         (deepspeed.LATEST,),
         _check_files,
         holds_tags=True,

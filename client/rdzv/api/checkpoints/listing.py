@@ -34,7 +34,7 @@ def candidates(path: Path, limit: int) -> list[Path]:
         return [path]
     if (tracked := megatron.tracked(path)) is not None:  # the later ones are named as incomplete
         return [tracked, *(it for it in entries if megatron.iteration(it) > megatron.iteration(tracked))]
-    is_one = is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
+    is_one = is_candidate(path) and any(layouts.is_last_file(path / name) for name in layouts.LAST_FILES)
     # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
     has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-")
     is_state = layouts.random_states(path) and not any(names.is_numbered(it.name) for it in entries)
@@ -151,7 +151,8 @@ def is_candidate(path: Path) -> bool:
         return is_named and not names.is_text(name) and not names.is_temporary(name)
     if path.suffix == ".ckpt" or names.is_numbered(name) or names.is_last(name):
         return True
-    return any((path / last).is_file() for last in layouts.LAST_FILES[1:]) or deepspeed.model_file(path) is not None
+    has_last = any(layouts.is_last_file(path / last) for last in layouts.LAST_FILES[1:])
+    return has_last or deepspeed.model_file(path) is not None
 
 
 def _files_in(folder: Path, depth: int = 2) -> Iterator[Path]:
