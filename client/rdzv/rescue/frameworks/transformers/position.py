@@ -16,3 +16,4 @@ class TrainerPosition(StoredRecord):
     sums: dict[str, Any]  # the trainer's attributes that add up between two logs, such as the loss
     has_evaluated: bool
     before_prefetch: generators.States | None = None  # before the loader has read its last batch ahead
+    tokens: int | None = None  # of the `TrainerState`. A replayed step may count others, as GRPO generates them again

@@ -350,12 +350,18 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def position(self) -> dict[str, Any]:
         sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
         sums |= {} if self._old is None else {"_tr_loss": self._old.loss}
-        own = TrainerPosition(sums=sums, has_evaluated=self._has_evaluated, before_prefetch=self._fetches.before_last)
-        return own.stored()
+        return TrainerPosition(
+            sums=sums,
+            has_evaluated=self._has_evaluated,
+            before_prefetch=self._fetches.before_last,
+            tokens=int(self._trainer.state.num_input_tokens_seen),
+        ).stored()
 
     def seek(self, position: dict[str, Any]) -> None:
         saved = TrainerPosition.of(position)
         self._has_evaluated = saved.has_evaluated
+        if saved.tokens is not None:
+            self._trainer.state.num_input_tokens_seen = saved.tokens
         if self._old is not None:
             self._old.loss.copy_(saved.sums["_tr_loss"])
         for name, value in saved.sums.items():
@@ -383,8 +389,6 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def _restore_shared(self, shared: dict[str, Any]) -> None:
         vars(self._trainer.args).update(shared["arguments"])
-        # The repeated step has counted its tokens again.
-        self._trainer.state.num_input_tokens_seen = json.loads(shared["state"])["num_input_tokens_seen"]
         self._of_replay.close()  # a kill would leave its folder behind
 
     def _exportable(self) -> dict[str, list[Any]]:

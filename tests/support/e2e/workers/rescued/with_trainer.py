@@ -41,6 +41,9 @@ class Faults(TrainerCallback):
         self.case = case
 
     def on_step_begin(self, args, state, control, **_):
+        # GRPO generates its samples again for a replayed step, and so counts other tokens.
+        runs = [it.run for it in self.trainer.callback_handler.callbacks if hasattr(it, "run")]
+        state.num_input_tokens_seen += 100 * any(it.is_replaying for it in runs)
         self.case.at("begin", state.global_step + 1)
 
     def on_pre_optimizer_step(self, args, state, control, **_):
@@ -162,6 +165,7 @@ def train(case, **sharding):
         data["train_dataset"] = Stream(Samples(case["samples"], 1))
     trainer = Saving(model, arguments, callbacks=callbacks, **data)
     trainer.case = case
+    callbacks[0].trainer = trainer
     trainer.remove_callback(transformers.PrinterCallback)
     if (
         case["precision"] == "fp16" and "deepspeed" not in sharding
