@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from rdzv.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Recording
-from rdzv.rehearsal.sketches import Sketch, Sketches, differing, distance, is_same, rounding_gap
+from rdzv.rehearsal.sketches import Sketch, Sketches, differing, distance, is_same, rounding_gap, shape_of
 
 DRIFT = 0.1  # the difference of another value that rounding explains, as a part of what the compared steps change it by
 PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "data", "variables")  # causes first
@@ -187,8 +187,8 @@ def _one_of_each(names: list[str]) -> tuple[str, ...]:
 
 def _is_log(first: Sketch, last: Sketch, again: Sketch | None) -> bool:
     """Return whether a tensor has its older entries in both rounds, and steps add new ones, such as their times."""
-    shape = first.check.rpartition(" ")[0]
-    if first.kind != "tensor" or again is None or again.check.rpartition(" ")[0] != shape:
+    shape = shape_of(first)
+    if first.kind != "tensor" or again is None or shape_of(again) != shape:
         return False
     pairs = [(one, other) for one, other in zip(first.numbers, again.numbers, strict=True) if one or other]
-    return last.check.rpartition(" ")[0] != shape or 2 * sum(one == other for one, other in pairs) > len(pairs)
+    return shape_of(last) != shape or 2 * sum(one == other for one, other in pairs) > len(pairs)

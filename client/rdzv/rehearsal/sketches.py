@@ -29,6 +29,10 @@ def is_same(one: Sketch, other: Sketch | None) -> bool:
     return other is not None and one.check == other.check
 
 
+def shape_of(tensor: Sketch) -> str:
+    return tensor.check.rpartition(" ")[0]
+
+
 def distance(one: Sketch, other: Sketch | None) -> float:
     is_alike = other is not None and len(one.numbers) == len(other.numbers)
     return math.dist(one.numbers, other.numbers) if other is not None and is_alike else math.inf

@@ -174,6 +174,8 @@ class ResumeRehearsal(Conductor[Plan]):
         mine = [self._by_loads(seat, loss) for it in pairs for loss in losses.of_rank(it, blurred)]
         found = losses.causes(await self._gather(seat, "losses", mine, Loss))
         seen = await self._gather(seat, "seen", [_seen(pairs, blurred)], verdict.Seen)
+        if found and losses.is_undecided(found, blurred):
+            return verdict.saved_late(found[0])
         if found:
             return verdict.of_losses(found, saved, seen, has_arguments=bool(self._options.resume_args))
         return verdict.passed(saved, blurred, seen)
@@ -194,7 +196,7 @@ class ResumeRehearsal(Conductor[Plan]):
 def _seen(pairs: list[Pair], blurred: Blur | None) -> verdict.Seen:
     rank, generators = next(((it.rank, lost) for it in pairs if (lost := losses.lost_generators(it))), (0, []))
     return verdict.Seen(
-        steps=min(len({step.mark for step in it.then.steps}) for it in pairs),
+        steps=min(len(set(map(it.later, range(len(it.then.steps))))) for it in pairs),
         has_inputs=all(any(it.then.steps[0].inputs) for it in pairs),
         generators=tuple(generators),
         rank=rank,

@@ -87,7 +87,8 @@ class SaveRecorder(reading.Reader):
         if (number := loader_private.yielded(batches)) == 1:
             self._fresh.add(id(batches))
         samples = "" if indexes is None else str(zlib.crc32(ascii(census([("", indexes)])).encode()))
-        self._place = Place(samples=samples, number=number, begins_epoch=id(batches) in self._fresh, epoch=epoch)
+        is_fresh, has_workers = id(batches) in self._fresh, bool(loader_private.process_ids(batches))
+        self._place = Place(samples=samples, number=number, begins_epoch=is_fresh, epoch=epoch, has_workers=has_workers)
 
     def _has_drawn(self) -> bool:
         before, self._random = self._random, generators.read()
@@ -119,6 +120,7 @@ class SaveRecorder(reading.Reader):
         if self._take.steps and self._take.steps[-1] is self._present:
             with self._aside():
                 self._read_optimizer(self._present, optimizer)
+            self._present.updated |= {id(it): self._names.get(id(it), "") for it in modules.optimized([optimizer])}
         if self._is_complete(self._present.mark):
             self._take.moments = [*self._take.steps]
             self._hand_in(self._take, self._plan, WAIT_S)

@@ -27,6 +27,7 @@ class Place:
     number: int = 0  # in its iteration, from 1
     begins_epoch: bool = False  # that iteration has begun in this step
     epoch: int | None = None  # of its sampler
+    has_workers: bool = False  # their random numbers are not seen
 
 
 @dataclass
@@ -34,6 +35,7 @@ class Step(Moment):
     mark: int = 0  # the earlier steps of this round
     follows_save: bool = False
     place: Place | None = None
+    updated: dict[int, str] = field(default_factory=dict)  # the parameters by id, with their names in `weights`
     # Whether a global generator has moved: before the first forward pass, inside of one, and after one.
     draws_before: bool = False
     draws_inside: bool = False

@@ -142,6 +142,13 @@ def ended(saved: Checkpoint | None, *, has_restarted: bool) -> Conclusion:
     )
 
 
+def saved_late(loss: Loss) -> Conclusion:
+    return unfinished(
+        f"the save in the background began only in step {loss.later} after its own, and other random numbers or "
+        "rounding may have changed the weights until then; save in the main thread for a rehearsal"
+    )
+
+
 def refused(reason: str) -> Conclusion:
     return Conclusion(False, (*unfinished(reason).lines, _OTHER_FOLDER), is_open=True)
 

@@ -16,13 +16,17 @@ from rdzv.compat import frames
 from rdzv.rehearsal.records import PLAN
 from rdzv.rehearsal.resume import losses, recorder
 from rdzv.rehearsal.resume.records import Plan
-from tests.support.e2e.workers import resuming
+from tests.support.e2e.workers import resuming, resuming_habits
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 
 
 class Recorder(recorder.SaveRecorder):
-    steps = 0
+    steps, first = 0, None
+
+    def count(self, optimizer, *_):
+        self.first = self.first or optimizer
+        self.steps += optimizer is self.first
 
     def _mark(self):
         return self.steps
@@ -32,19 +36,19 @@ class Recorder(recorder.SaveRecorder):
         os._exit(0)
 
 
-def train(words):
+def train(script, words):
     os.environ["RANK"] = "0"
     torch.set_num_threads(1)
     it, stock = Recorder(Path()), torch.save
-    register_optimizer_step_post_hook(lambda *_: setattr(it, "steps", it.steps + 1))
+    register_optimizer_step_post_hook(it.count)
     torch.save = lambda *args: (observer.before_saves[recorder.__name__](), stock(*args))
-    frames.stack = lambda stack=frames.stack: [at for at in stack() if at.f_globals is vars(resuming)]  # not pytest's
-    resuming.train(words)
+    frames.stack = lambda stack=frames.stack: [at for at in stack() if at.f_globals is vars(script)]  # not pytest's
+    script.train(words)
 
 
-def record(words, plan):
+def record(script, words, plan):
     Path(PLAN).write_text(json.dumps(vars(plan)))
-    (process := multiprocessing.get_context("fork").Process(target=train, args=(words,))).start()
+    (process := multiprocessing.get_context("fork").Process(target=train, args=(script, words))).start()
     process.join()
     assert process.exitcode == 0
     return pickle.loads(Path("take").read_bytes())
@@ -55,10 +59,10 @@ def rehearse(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     importlib.import_module("torch._dynamo")  # once, and not in each fork
 
-    def run(words):
-        then = record(words.split(), Plan())
-        saved = torch.load(resuming.PATH)["step"]
-        now = record(words.split(), Plan(task="repeat", last=then.steps[-1].mark - saved))
+    def run(words, script=resuming):
+        then = record(script, words.split(), Plan())
+        saved = torch.load(script.PATH)["step"]
+        now = record(script, words.split(), Plan(task="repeat", last=then.steps[-1].mark - saved))
         pair = losses.pair(0, then, now, saved)
         return pair, losses.causes(losses.of_rank(pair, losses.blur(pair)))
 
@@ -86,6 +90,7 @@ def rehearse(tmp_path, monkeypatch):
         ("shuffle", "data", 1, "Sequential.forward(), argument 1"),  # it skips batches of another order
         ("drawn random", "data", 1, "Sequential.forward(), argument 1"),  # it draws the first batches again
         ("weighted", "result", 1, "AdamW.params[0].grad"),
+        ("weighted dropout", "result", 1, "AdamW.params[0].grad"),  # only an unused generator has another state
         ("weighted 8 shuffle", "result", 1, "AdamW.params[0].grad"),
     ],
 )
@@ -129,3 +134,41 @@ def test_other_random_numbers_are_no_loss(rehearse, words, later, generators):
     pair, found = rehearse(words)
     assert (found, losses.blur(pair)) == ([], losses.Blur(later=later, rank=0))
     assert losses.lost_generators(pair) == generators
+
+
+@pytest.mark.parametrize(
+    ("words", "is_exact"),
+    [
+        ("", True),  # its counter of batches and its scheduler begin at 0 again
+        ("dropout random", False),
+        ("8 shuffle random", False),
+        ("gan", True),
+        ("gan random", False),
+        ("accumulates", True),
+        ("evaluates", True),
+        ("evaluates with-gradients", True),
+        ("evaluates prefetches", True),
+    ],
+)
+def test_the_habits_of_a_sound_script_are_no_loss(rehearse, words, is_exact):
+    pair, found = rehearse(words, resuming_habits)
+    assert (found, losses.blur(pair) is None) == ([], is_exact)
+
+
+@pytest.mark.parametrize(
+    ("words", "cause", "name"),
+    [
+        ("gan no-second", "optimizer", "Adam.state[0]['step']"),
+        ("gan no-second random", "optimizer", "Adam.state[0]['step']"),
+        ("gan no-generator", "weights", "Linear.weight"),
+        ("gan no-generator random", "weights", "Linear.weight"),
+        ("no-average", "weights", "self.average.0.weight"),
+        ("no-average dropout random", "weights", "self.average.0.weight"),
+        ("accumulates 11", "result", "Adam.params[0].grad"),  # it saves in the middle of a step
+        ("curriculum", "data", "Sequential.forward(), argument 1"),  # the same samples, and no random numbers
+        ("8 last-epoch-again", "data", "epoch"),
+        ("8 last-epoch-again shuffle random", "data", "epoch"),
+    ],
+)
+def test_a_fault_among_these_habits_gets_its_cause(rehearse, words, cause, name):
+    assert [(it.cause, it.later, it.name) for it in rehearse(words, resuming_habits)[1]] == [(cause, 1, name)]
