@@ -32,7 +32,7 @@ def test_a_sound_resume_passes_with_its_costs_and_leaves_what_it_names(jobs, pro
     assert node.printed("training until the first checkpoint")
     assert "a save takes" in node.text()
     assert "a restart takes" in node.text()
-    assert node.text().endswith("the rehearsal leaves out/checkpoint.pt; the real job would resume from there\n")
+    assert node.text().endswith("the rehearsal leaves out/checkpoint.pt; the real job may resume from there\n")
     assert os.listdir(project) == ["out"]
 
 
@@ -46,7 +46,7 @@ def test_a_sound_resume_passes_with_its_costs_and_leaves_what_it_names(jobs, pro
         slow("head", 1, "the resume loses the weights\n"),
         slow("99", 1, "the script ended without a checkpoint,"),
         slow("32", 1, "the script ended without 3 steps after a checkpoint"),
-        slow("dropout random", 0, "the random state of torch is not restored on rank 0"),
+        slow("dropout random", 0, "the random state of torch differs on rank 0"),
         slow("compiled", 0, "not compared: the inputs"),
         slow("thread", 0, PASSED),
     ],
@@ -71,6 +71,13 @@ def test_all_nodes_have_the_same_verdict(jobs, project, word, code, text):
 def test_a_trainer_is_asked_for_its_checkpoint(jobs, project, kind):
     node = rehearse(jobs, project, "--standalone", str(WORKERS / "seldom_saving.py"), kind, "out")
     assert (node.ends(), PASSED in node.text(), (project / "out/final").exists()) == (0, True, False)
+    assert ("which those of Lightning may lack" in node.text()) == (kind == "lightning")
+
+
+@pytest.mark.slow
+def test_a_second_optimizer_counts_for_the_same_step(jobs, project):
+    node = rehearse(jobs, project, "--standalone", str(WORKERS / "resuming_habits.py"), "gan", "no-second", "random")
+    assert (node.ends(), "Adam.state[0]['step'] (missing), on rank 0 in step 13" in node.text()) == (1, True)
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ class Loss:
     name: str = ""
     values: str = ""
     begins_again: bool = False  # the input is that of the training's first step
+    has_same_samples: bool = False  # by their indexes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +116,10 @@ def _has_other_samples(one: Step, other: Step) -> bool:
     return one.place.samples != other.place.samples
 
 
+def _has_same_samples(one: Step, other: Step) -> bool:
+    return one.place is not None and other.place is not None and one.place.samples == other.place.samples != ""
+
+
 def _begins_again(it: Pair) -> bool:
     early, first = (it.then.early or Moment()).inputs, it.now.steps[0].inputs
     return bool(early and first and early[0]) and any(not differing(early[0], other) for other in first)
@@ -133,9 +138,8 @@ def _is_drawn_otherwise(it: Pair, at: int) -> bool:
     if one.place is None or other.place is None:
         is_drawn = (one.draws_before or one.draws_after) and bool(lost_generators(it, at))
         return is_drawn and not _begins_again(it)
-    if one.place.samples and one.place.samples == other.place.samples:
-        draws = one.place.has_workers or any(map(_draws_outside, it.then.steps))
-        return draws or (bool(lost_generators(it, at)) and not _begins_again(it))
+    if _has_same_samples(one, other):
+        return one.place.has_workers or any(map(_draws_outside, it.then.steps))
     is_alike = (one.place.number, one.place.epoch) == (other.place.number, other.place.epoch)
     return is_alike and any(map(_begins_epoch, it.then.steps[: at + 1]))
 
@@ -208,7 +212,10 @@ def _loss(it: Pair, difference: comparison.Difference) -> Loss:
     elif _is_resumed(it, difference):  # a compiled step shows its weights only in its optimizer
         cause = "optimizer" if part == "optimizer" and ".state[" in name else "weights"
     loss = Loss(cause=cause, rank=it.rank, later=it.later(at), part=part, name=name, values=difference.values)
-    return replace(loss, begins_again=cause == "data" and _begins_again(it))
+    if cause != "data":
+        return loss
+    has_same_samples = _has_same_samples(it.then.steps[at], it.now.steps[at])
+    return replace(loss, begins_again=_begins_again(it), has_same_samples=has_same_samples)
 
 
 def _is_resumed(it: Pair, difference: comparison.Difference) -> bool:

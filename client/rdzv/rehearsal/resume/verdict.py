@@ -28,6 +28,11 @@ _CURES = {
     ),
     "result": "save all that the loss depends on, such as a counter, a second model or the state of a loss",
 }
+_OF_LIGHTNING = "Lightning begins an epoch's batches again; save at its end, or add rdzv's `RendezvousCallback`"
+_OF_SAMPLES = (
+    "the same indexes have given other data; seed what makes or splits the data set, and save each counter and "
+    "generator that changes a sample"
+)
 _PARTS = {
     "weights": "the weight",
     "optimizer": "the optimizer's",
@@ -49,6 +54,8 @@ class Seen:
     generators: tuple[str, ...] = ()  # that are not restored
     rank: int = 0  # the first one with these
     variables: tuple[str, ...] = ()  # not restored, and without effect
+    is_lightning: bool = False
+    has_asked: bool = False  # for a checkpoint
 
 
 def _step(saved: Checkpoint, later: int = 0) -> int:
@@ -78,12 +85,18 @@ def of_losses(losses: Sequence[Loss], saved: Checkpoint, seen: Sequence[Seen], *
         lines += [
             f"{_LOST[it.cause]}: the first difference is {what}{again}, on rank {it.rank} in step "
             f"{_step(saved, it.later)}",
-            f"  cure: {_CURES[it.cause]}",
+            f"  cure: {_cure(it, seen[0])}",
         ]
     if saved.lacks_optimizer:
         lines.append(f"{saved.path} has no optimizer; if a later checkpoint has one, give --rehearse-after its step")
     lost = listed([_LOST[it.cause] for it in losses], len(losses))
     return failed(f"the resume loses {lost}", *lines, *_random(seen), *_unseen(seen))
+
+
+def _cure(loss: Loss, seen: Seen) -> str:
+    if loss.has_same_samples:
+        return _OF_SAMPLES
+    return _OF_LIGHTNING if loss.cause == "data" and seen.is_lightning else _CURES[loss.cause]
 
 
 def passed(saved: Checkpoint, blurred: Blur | None, seen: Sequence[Seen]) -> Conclusion:
@@ -107,13 +120,18 @@ def passed(saved: Checkpoint, blurred: Blur | None, seen: Sequence[Seen]) -> Con
         lines.append(f"{why}, so later weights were not compared")
     if variables := list(dict.fromkeys(name for it in seen for name in it.variables)):
         lines.append(f"not restored, without effect on these steps: {listed(variables, SHOWN)}")
+    if any(it.is_lightning and it.has_asked for it in seen):
+        lines.append(
+            "a requested checkpoint has the place in the epoch, which those of Lightning may lack; to wait for one of "
+            "these, give --rdzv-conf=same_training=0"
+        )
     return Conclusion(True, (*lines, *_random(seen), *_unseen(seen)))
 
 
 def _random(seen: Sequence[Seen]) -> list[str]:
     return [
-        f"the random state of {listed(it.generators, SHOWN)} is not restored on rank {it.rank}; for the same numbers, "
-        "save that of each rank, as with `torch.get_rng_state()`"
+        f"the random state of {listed(it.generators, SHOWN)} differs on rank {it.rank}; for the same numbers, "
+        "save that of each rank, as with `torch.get_rng_state()`, and restore it after all draws of the set-up"
         for it in seen
         if it.generators
     ][:1]
@@ -167,4 +185,4 @@ def of_restart(stop_s: float, start_s: float, step_s: float) -> str:
 def left(paths: Sequence[str]) -> str:
     if not paths:
         return "the rehearsal leaves no checkpoint"
-    return f"the rehearsal leaves {listed(paths, 2 * SHOWN)}; the real job would resume from there"
+    return f"the rehearsal leaves {listed(paths, 2 * SHOWN)}; the real job may resume from there"

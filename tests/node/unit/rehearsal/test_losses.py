@@ -166,9 +166,19 @@ def test_the_habits_of_a_sound_script_are_no_loss(rehearse, words, is_exact):
         ("no-average dropout random", "weights", "self.average.0.weight"),
         ("accumulates 11", "result", "Adam.params[0].grad"),  # it saves in the middle of a step
         ("curriculum", "data", "Sequential.forward(), argument 1"),  # the same samples, and no random numbers
+        ("unseeded dropout random", "data", "Sequential.forward(), argument 1"),  # as with a random split
         ("8 last-epoch-again", "data", "epoch"),
         ("8 last-epoch-again shuffle random", "data", "epoch"),
     ],
 )
 def test_a_fault_among_these_habits_gets_its_cause(rehearse, words, cause, name):
     assert [(it.cause, it.later, it.name) for it in rehearse(words, resuming_habits)[1]] == [(cause, 1, name)]
+
+
+def test_a_step_that_a_rank_has_not_seen_is_no_loss(rehearse):
+    """A save in the background shows later on the other ranks, and may do so on all."""
+    pair, _ = rehearse("dropout random")
+    pair.then.steps[0].follows_save, pair.then.steps[1].follows_save = False, True
+    late = losses.pair(1, pair.then, pair.now, pair.saved)
+    assert losses.of_rank(late, losses.blur(pair)) == []
+    assert losses.is_undecided(losses.causes(losses.of_rank(late, losses.blur(late))), losses.blur(late))

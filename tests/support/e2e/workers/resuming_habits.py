@@ -1,6 +1,7 @@
 """A loop in a class, with the habits of larger scripts. Its arguments are words, as for resuming.py."""
 
 import os
+import random
 import sys
 from copy import deepcopy
 from itertools import chain, islice
@@ -20,6 +21,8 @@ class Loop:
         self.average, self.generator = deepcopy(self.model).requires_grad_(False), nn.Linear(2, 3)
         self.optimizer, self.second = (torch.optim.Adam(it.parameters()) for it in (self.model, self.generator))
         self.rows, self.parts = torch.randn(4 * BATCHES, 3), ("model", "average", "generator", "optimizer", "second")
+        if "unseeded" in words:
+            self.rows = self.rows[random.sample(range(len(self.rows)), len(self.rows))]
         self.batches = self.resume() if os.path.exists(PATH) else 0
         start = self.step
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda at: 0.9 ** (start + at))

@@ -59,6 +59,7 @@ def with_lightning():
     trainer.fit(model, loader, ckpt_path=last if last.exists() else None)
 
 
+torch.manual_seed(0)  # each round has the same data
 OUT.mkdir(exist_ok=True)
 print(f"worker {os.getpid()} begins", flush=True)
 {"transformers": with_transformers, "lightning": with_lightning}[KIND]()
