@@ -10,7 +10,7 @@ from rdzv.node.launcher.compile_cache.archives import Archives
 PUBLISH = """
 import math, os, sys
 from rdzv.node.launcher.compile_cache import archives, host
-assert archives.Archives(sys.argv[1], host.kind_of_host(os.environ), sys.argv[2], print).publish(math.inf)
+assert archives.Archives(sys.argv[1], host.kinds_of_host(os.environ), sys.argv[2], print).publish(math.inf)
 """
 
 
