@@ -243,12 +243,25 @@ def _of_position(it: Pair) -> Iterator[Loss]:
 
     behind = [name for name in moved if now[name].numbers < then[name].numbers]
     if not _follows_schedule(it):
-        yield from (lost("learning rate", name) for name in behind if name.endswith(_SCHEDULE))
+        plateaus = late_plateaus(it)
+        yield from (lost("learning rate", name) for name in behind if name.endswith(_SCHEDULE) and name not in plateaus)
     yield from (lost("data", name) for name in behind if _EPOCH.fullmatch(name))
     schedulers = {name.removesuffix(_SCHEDULE) for name in moved if name.endswith(_SCHEDULE)}
     counters = [name for name in moved if name.rpartition(".")[0] not in schedulers]
     if all(is_same(early[name], now[name]) for name in counters):  # it would train all epochs again
         yield from (lost("data", name) for name in counters if name.isidentifier())
+
+
+def is_lightning(it: Pair) -> bool:
+    return any(name.startswith("trainer.fit_loop.") for name in it.then.steps[0].variables)
+
+
+def late_plateaus(it: Pair) -> list[str]:
+    """Return the positions of Lightning's ReduceLROnPlateau that lack one update. It saves before that update, and no
+    script can change this."""
+    then, now = it.then.steps[0].variables, it.now.steps[0].variables
+    names = [name.replace(".num_bad_epochs", _SCHEDULE) for name in _ending(then, ".num_bad_epochs")]
+    return [name for name in names if name in then and distance(then[name], now.get(name)) == 1 and is_lightning(it)]
 
 
 def _follows_schedule(it: Pair) -> bool:

@@ -203,7 +203,8 @@ def _seen(pairs: list[Pair], blurred: Blur | None, *, has_asked: bool) -> verdic
         generators=tuple(generators),
         rank=rank,
         variables=tuple(losses.without_effect(pairs[0], blurred)),
-        is_lightning=any(name.startswith("trainer.fit_loop.") for name in pairs[0].then.steps[0].variables),
+        is_lightning=losses.is_lightning(pairs[0]),
+        has_late_plateau=bool(losses.late_plateaus(pairs[0])),
         has_asked=has_asked,
     )
 

@@ -55,6 +55,7 @@ class Seen:
     rank: int = 0  # the first one with these
     variables: tuple[str, ...] = ()  # not restored, and without effect
     is_lightning: bool = False
+    has_late_plateau: bool = False
     has_asked: bool = False  # for a checkpoint
 
 
@@ -120,6 +121,8 @@ def passed(saved: Checkpoint, blurred: Blur | None, seen: Sequence[Seen]) -> Con
         lines.append(f"{why}, so later weights were not compared")
     if variables := list(dict.fromkeys(name for it in seen for name in it.variables)):
         lines.append(f"not restored, without effect on these steps: {listed(variables, SHOWN)}")
+    if seen[0].has_late_plateau:
+        lines.append("Lightning saves before it updates ReduceLROnPlateau, so the resume lacks one update of that")
     if any(it.is_lightning and it.has_asked for it in seen):
         lines.append(
             "a requested checkpoint has the place in the epoch, which those of Lightning may lack; to wait for one of "

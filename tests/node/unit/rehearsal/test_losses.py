@@ -16,6 +16,7 @@ from rdzv.compat import frames
 from rdzv.rehearsal.records import PLAN
 from rdzv.rehearsal.resume import losses, recorder
 from rdzv.rehearsal.resume.records import Plan
+from rdzv.rehearsal.sketches import Sketch
 from tests.support.e2e.workers import resuming, resuming_habits
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
@@ -182,3 +183,15 @@ def test_a_step_that_a_rank_has_not_seen_is_no_loss(rehearse):
     late = losses.pair(1, pair.then, pair.now, pair.saved)
     assert losses.of_rank(late, losses.blur(pair)) == []
     assert losses.is_undecided(losses.causes(losses.of_rank(late, losses.blur(late))), losses.blur(late))
+
+
+@pytest.mark.parametrize(
+    ("owner", "lacks", "causes"),
+    [("trainer.fit_loop", 1, []), ("trainer.fit_loop", 2, ["learning rate"]), ("loop", 1, ["learning rate"])],
+)
+def test_only_lightning_may_lack_one_update_of_a_plateau_schedule(rehearse, owner, lacks, causes):
+    pair, _ = rehearse("slow")
+    for moment, count in ((pair.then.early, 0), (pair.then.steps[0], 2), (pair.now.steps[0], 2 - lacks)):
+        for name in ("last_epoch", "num_bad_epochs"):
+            moment.variables[f"{owner}.plateau.{name}"] = Sketch("int", str(count), (count,))
+    assert [it.cause for it in losses.of_rank(pair, None)] == causes
