@@ -156,6 +156,7 @@ class WorkerEnded(Struct, frozen=True, kw_only=True):
     unix_s: float = 0.0  # wall clock time of its end, to print
     stopped: bool = False  # it ended because should_stop() returned True
     step: int | None = None  # the last one that all workers of the node have finished; None: none was reported
+    counted: tuple[int, bool] = (0, False)  # `counted_step` and `counts_from_round` of a Recap
     life: ForkedLife | None = None
     load_fault: LoadFault | None = None
 
@@ -168,13 +169,13 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     """No process of the round is left, descendants included."""
 
     round_uid: str
-    step: int | None = None  # as in AtStakeerEnded
+    step: int | None = None  # as in WorkerEnded
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
     is_done: bool = False  # a worker had reported the end of its training
     is_stranded: bool = False  # as in Recap
     resize_cost_s: int = 0  # the same
     blames_slots: bool = False  # the same
-    counted: tuple[int, bool] = (0, False)  # `counted_step` and `counts_from_round` of a Recap
+    counted: tuple[int, bool] = (0, False)  # as in WorkerEnded
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
@@ -365,7 +366,7 @@ class EvidenceCollected(Struct, frozen=True, kw_only=True):
     round_uid: str
     check: int
     workers: tuple[WorkerEvidence, ...]
-    step: int | None = None  # as in AtStakeerEnded
+    step: int | None = None  # as in WorkerEnded
 
 
 class LoopChanged(Struct, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from rdzv.node.agent.state import Agent
 from rdzv.node.agent.work import checkpoints
 from rendezvousd.common.checkpoints import SaveProgress
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE
-from rendezvousd.common.model import Health, LateSeat
+from rendezvousd.common.model import Health, LateSeat, WorkerGroupPhase
 from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
 
@@ -55,7 +55,8 @@ def _work(agent: Agent) -> Work:
         rescuing=rescuing,
         vitals=group.vitals,
         begun_round=group.assignment.round if group.has_begun and agent.hosts.bad else 0,
-        recap=_recap(agent, group) if group.terminated else None,
+        # A success can end the job before the processes that the workers have left are gone.
+        recap=_recap(agent, group) if group.terminated or group.phase is WorkerGroupPhase.SUCCEEDED else None,
     )
 
 
@@ -103,7 +104,7 @@ def _at_stake(agent: Agent, group: WorkerGroup) -> AtStake:
 
 
 def _recap(agent: Agent, group: WorkerGroup) -> Recap:
-    number, step = agent.work.reached_step or (0, 0)
+    number, step = (agent.work.reached_step or (0, 0)) if group.terminated else (group.assignment.round, group.step)
     ran_s = 0.0 if group.started_at is None or group.stop_at is None else group.stop_at - group.started_at
     return Recap(
         ran_s=max(0.0, ran_s),

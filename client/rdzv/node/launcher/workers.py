@@ -363,6 +363,7 @@ class Workers:
             unix_s=time.time() - (time.monotonic() - fact.at),
             stopped=self.pages.stopped(fact.local_rank),
             step=self.pages.step(),
+            counted=self.pages.counted(),
         )
 
     def symptom(

@@ -29,6 +29,8 @@ def started(group: WorkerGroup, now: float) -> WorkerGroup:
 
 def ended(group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:
     """Add the worker to `group.ended`, and keep the greatest step. `succeeded` or `failed` then changes the phase."""
+    counted_step, counts_from_round = fact.counted
+    group = replace(group, counted_step=counted_step, counts_from_round=counts_from_round)
     return replace(group, ended=group.ended | {fact.local_rank}, step=later(group.step, fact.step))
 
 

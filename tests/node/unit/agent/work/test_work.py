@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.node.agent.diagnosis.hang_limits import BusyWatch, HangLimits, ProgressWatch, WorkerReading, all_save
 from rdzv.node.agent.facts import (
@@ -12,6 +13,7 @@ from rdzv.node.agent.facts import (
     LinkClosed,
     LoopChanged,
     TimePassed,
+    WorkerEnded,
     WorkersBegan,
     WorkersGone,
     WorkersSeen,
@@ -217,3 +219,12 @@ def test_the_wait_for_a_busy_worker_follows_the_learnt_limit():
 def test_workers_save_first_if_they_ask_in_a_loop_and_would_lose_their_state():
     assert [all_save(readings(**it)) for it in ({"calls": 2}, {"calls": 1}, {"calls": 2, "in_loop": True})] == [1, 0, 0]
     assert [all_save(readings(calls=calls), has_snapshots=True) for calls in (0, 1)] == [False, True]
+
+
+@pytest.mark.parametrize(("step", "counted"), [(40, 0), (None, 40)])
+def test_the_report_of_a_success_has_its_steps_before_other_processes_are_gone(step, counted):
+    sim = AgentSim(slots=1, watches_work=True).running()
+    ended = WorkerEnded(round_uid="r1", local_rank=0, exit_code=0, signal=0, at=sim.now)
+    sim.receive(replace(ended, step=step, counted=(counted, False)))
+    recap = report(sim.agent).work.recap
+    assert (recap.step, recap.counted_step) == (step, counted)
