@@ -139,12 +139,16 @@ class FitBatch:
         single = single_sample_obstacle(trainer.lightning_module)
         return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation, single_sample=single)
 
-    def begin_training(self) -> None:
-        """Move a resumed trainer to its position in the epoch. Raises WorldSizeError."""
+    def begin_training(self) -> bool:
+        """Move a resumed trainer to its position in the epoch. Return whether it repeats the first batches of a step.
+        Raises WorldSizeError."""
         trainer, before, now = self._trainer, self._before, self._batch
+        is_rewound = False
         if before is not None and now is not None and trainer.global_step:
             if self._was_early:
                 self._keep(before, now, None)
+            if isinstance(getattr(trainer.train_dataloader, "batch_sampler", None), Batches):
+                is_rewound = _rewind_to_step(trainer, before.accumulated)
             if before.size == now.size and before.accumulated != now.accumulated:
                 _scale_position(trainer, before.accumulated, now.accumulated)
             if trainer.is_global_zero and (line := describe(before, now)):
@@ -152,8 +156,9 @@ class FitBatch:
         elif now is not None and trainer.global_step and trainer.ckpt_path and trainer.is_global_zero:
             # Lightning stores neither the number of workers nor the batch, so a change cannot be detected.
             log.warning("%s", describe_unknown(trainer.ckpt_path, now))
-        skip_trained(trainer, self._saved)
+        skip_trained(trainer, self._saved | {"is_begun": is_rewound})
         self._saved, self._before = {}, None
+        return is_rewound
 
 
 def own_batch(trainer: Any, loader: Any, accumulation: int) -> Batch:
@@ -172,7 +177,7 @@ def skip_trained(trainer: Any, saved: dict[str, Any]) -> None:
     """Let the loader begin after the trained batches, without reading them. `saved`: see `FitBatch.state`."""
     loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
     batches, trained = getattr(loader, "batch_sampler", None), loop.batch_progress.current.processed
-    is_begun = trained > 0 or saved.get("is_begun", False)  # a rescue repeats the first step of its epoch
+    is_begun = trained > 0 or saved.get("is_begun", False)  # the first step of its epoch is repeated
     is_within = loop.restarting and is_begun and trained < trainer.num_training_batches
     if not isinstance(batches, Batches) or not (is_within or trainer.current_epoch):
         return
@@ -186,12 +191,28 @@ def skip_trained(trainer: Any, saved: dict[str, Any]) -> None:
         iter(trainer.fit_loop._data_fetcher)
 
 
+def _rewind_to_step(trainer: Any, accumulated: int) -> bool:
+    """Move a resumed trainer back to its last optimizer step, and return whether it was beyond that.
+
+    A checkpoint has no gradients. ModelCheckpoint writes one between two steps after a validation there, and after the
+    first batch of a resume from one of its own steps.
+    """
+    done = trainer.fit_loop.epoch_loop.batch_progress
+    beyond = 0 if done.is_last_batch else done.current.processed % accumulated
+    for counters in (done.current, done.total):
+        _move(counters, -beyond)
+    return beyond > 0
+
+
+def _move(counters: Any, batches: int) -> None:
+    for name in ("ready", "started", "processed", "completed"):
+        setattr(counters, name, getattr(counters, name) + batches)
+
+
 def _scale_position(trainer: Any, before: int, now: int) -> None:
     """Count the batches of a resumed training by the new accumulation, so that its steps stay in place."""
     done = trainer.fit_loop.epoch_loop.batch_progress
     in_epoch = trainer.num_training_batches if done.is_last_batch else done.current.ready // before * now
     for counters, ready in ((done.current, in_epoch), (done.total, -(-done.total.ready // before) * now)):
         if ready != float("inf"):
-            more = ready - counters.ready
-            for name in ("ready", "started", "processed", "completed"):
-                setattr(counters, name, getattr(counters, name) + more)
+            _move(counters, ready - counters.ready)

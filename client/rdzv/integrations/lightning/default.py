@@ -192,7 +192,11 @@ def _callback_class(base: type) -> type[Fit]:
 def _plan_of(trainer: Any) -> dict[str, float]:
     plan: dict[str, float] = {}
     with suppress(Exception):  # these objects are the script's
-        plan["schedule"] = schedule_sum(config.scheduler for config in trainer.lr_scheduler_configs)
+        configs = trainer.lr_scheduler_configs
+        # The frequency of a schedule counts batches, so another accumulation would change its pace.
+        batches = sum(config.frequency for config in configs if config.interval == "step" and config.frequency > 1)
+        pace = batches / trainer.accumulate_grad_batches
+        plan["schedule"] = schedule_sum(config.scheduler for config in configs) + pace
         plan["rate"] = sum(float(optimizer.defaults.get("lr") or 0) for optimizer in trainer.optimizers)
         plan["steps"] = float(trainer.estimated_stepping_batches)
         plan["samples"] = len(trainer.train_dataloader.dataset)

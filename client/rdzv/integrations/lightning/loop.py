@@ -22,6 +22,7 @@ from rdzv.integrations.lightning.private import NAMES
 
 # Where the loop was when a drain saved. Checkpoints have these words.
 AFTER_BATCH, AFTER_EPOCH = "batch", "epoch"
+_BEFORE_STEP = "step"  # only of a resume: all that follows the last step is done
 
 
 def state_of(trainer: Any, place: str) -> dict[str, Any]:
@@ -29,6 +30,13 @@ def state_of(trainer: Any, place: str) -> dict[str, Any]:
     logged = trainer._logger_connector._callback_metrics  # the public property may start a collective
     metrics = {name: it.detach().cpu() for name, it in logged.items() if isinstance(it, torch.Tensor)}
     return {"saved_after": place, "metrics": metrics, "should_stop": bool(trainer.should_stop)}
+
+
+def count_begun_epoch(fit_loop: Any) -> None:
+    """Call this inside an epoch. A resume tells that from the counts of begun epochs, but Lightning leaves these one
+    short after its own resume from the last batch of an epoch. The next resume would then begin its epoch again."""
+    for counts in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+        counts.ready = counts.started = counts.processed + 1
 
 
 class FitSteps:
@@ -56,26 +64,34 @@ class FitSteps:
     def load(self, state: dict[str, Any]) -> None:
         self._saved = state
 
-    def begin_training(self) -> None:
-        """Continue from the checkpoint that Lightning has read, if any."""
+    def begin_training(self, *, is_rewound: bool) -> None:
+        """Continue from the checkpoint that Lightning has read, if any. `is_rewound`: it was saved within a step."""
         trainer, done, saved = self._trainer, self._epoch.batch_progress, self._saved
         self._saved, self._resumes_at = {}, saved.get("saved_after", "")
         metrics = {name: it.to(trainer.strategy.root_device) for name, it in saved.get("metrics", {}).items()}
         trainer._logger_connector._callback_metrics.update(metrics)
         if self._resumes_at:
             trainer.should_stop = saved["should_stop"]
+        if getattr(self._fit, "restarted_on_epoch_end", False) and done.is_last_batch:
+            # With `max_steps`, Lightning would count an empty epoch, and so leave out the order and rate of the next.
+            self._fit.epoch_progress.increment_completed()
+            self._resumes_at = AFTER_EPOCH
         if self._resumes_at == AFTER_EPOCH:
             self.end_restart()
+        elif is_rewound:
+            self._resumes_at = _BEFORE_STEP
         elif self._epoch.restarting and done.total.completed == done.total.processed - 1 and not done.is_last_batch:
             self._resumes_at = AFTER_BATCH  # ModelCheckpoint has saved at the end of a batch
 
     def _begin_epoch(self, fetcher: Any) -> None:
         type(self._epoch).on_run_start(self._epoch, fetcher)
+        count_begun_epoch(self._fit)
         resumes_at, self._resumes_at = self._resumes_at, ""
-        if resumes_at == AFTER_BATCH:
+        if resumes_at in (AFTER_BATCH, _BEFORE_STEP):
             if getattr(self._epoch, "restarted_on_train_batch_end", False):
-                self._epoch._batches_that_stepped -= 1  # Lightning has made up for the call below
+                self._epoch._batches_that_stepped -= 1  # Lightning has made up for what follows a step
             self.end_restart()
+        if resumes_at == AFTER_BATCH:
             self._after_batch(fetcher)
 
     def end_restart(self) -> None:

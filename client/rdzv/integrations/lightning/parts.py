@@ -49,5 +49,6 @@ class FitParts:
         self._parts[0].begin_fit()
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        for part in self._parts or ():
-            part.begin_training()
+        if self._parts is not None:
+            batch, steps = self._parts
+            steps.begin_training(is_rewound=batch.begin_training())

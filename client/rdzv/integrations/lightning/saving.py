@@ -25,7 +25,7 @@ from rdzv.compat import patching
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations import requested
 from rdzv.integrations.lightning import loader as loaders
-from rdzv.integrations.lightning.loop import AFTER_BATCH, AFTER_EPOCH, state_of
+from rdzv.integrations.lightning.loop import AFTER_BATCH, AFTER_EPOCH, count_begun_epoch, state_of
 from rdzv.integrations.lightning.private import OF_SAVING, OF_SHARDED
 from rdzv.integrations.private_names import missing
 from rdzv.integrations.requested import Request
@@ -222,6 +222,8 @@ class _Saves:
 
     def _write(self, staged: Path, place: str, passing: str) -> None:
         trainer, key = self._trainer, self._callback.state_key
+        if place == AFTER_BATCH:
+            count_begun_epoch(trainer.fit_loop)
 
         def dump(stock: Callable[[], Any]) -> Any:
             checkpoint = stock()

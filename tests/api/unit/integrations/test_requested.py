@@ -221,6 +221,14 @@ def test_a_save_without_a_stop_changes_no_weight_and_a_printed_one_stays(tmp_pat
         assert torch.load(kept)["global_step"] == 2
 
 
+def test_lightning_saves_its_place_after_its_own_resume_from_the_last_batch_of_an_epoch(tmp_path):
+    job = Job(tmp_path, with_lightning, save_last=True, every_n_train_steps=8)
+    job.run(1, dies_at=9)
+    assert job.run(1, {11: "passing"}, dies_at=12) == 8
+    assert job.run() == 11
+    assert job.has_trained_each_sample_in_each_epoch()
+
+
 def die_before_the_rename():
     requested.publishing.flush = lambda _: os._exit(KILLED)
 

@@ -53,7 +53,9 @@ def with_transformers(folder, is_elastic, dies_at, callbacks=(), **more):
     return trainer.model.weight
 
 
-def with_lightning(folder, is_elastic, dies_at, length=lambda _: 16, devices=lambda size: size):
+def with_lightning(
+    folder, is_elastic, dies_at, length=lambda _: 16, devices=lambda size: size, every=1, frequency=1, **more
+):
     from pytorch_lightning import LightningModule, Trainer
     from pytorch_lightning.callbacks import ModelCheckpoint
 
@@ -67,14 +69,14 @@ def with_lightning(folder, is_elastic, dies_at, length=lambda _: 16, devices=lam
         def configure_optimizers(self):
             optimizer, steps = torch.optim.Adam(self.parameters(), lr=0.1), length(size)
             scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
-            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+            return [optimizer], [{"scheduler": scheduler, "interval": "step", "frequency": frequency}]
 
     model, size, last = Model(), int(os.environ["WORLD_SIZE"]), folder / "last.ckpt"
     model.weight = torch.nn.Parameter(torch.randn(1, 3))
     trainer = Trainer(
-        strategy="ddp", accelerator="cpu", devices=devices(size), max_epochs=2, accumulate_grad_batches=2, logger=False,
-        callbacks=[ModelCheckpoint(folder, every_n_train_steps=1, save_last=True)], enable_progress_bar=False,
-        enable_model_summary=False,
+        strategy="ddp", accelerator="cpu", devices=devices(size), accumulate_grad_batches=2, logger=False,
+        callbacks=[ModelCheckpoint(folder, every_n_train_steps=every, save_last=True)], enable_progress_bar=False,
+        enable_model_summary=False, **more or {"max_epochs": 2},
     )  # fmt: skip
     own = list(trainer.callbacks)
     loader = torch.utils.data.DataLoader(torch.randn(SAMPLES, 3), batch_size=2, shuffle=True)
@@ -178,6 +180,23 @@ def test_a_job_that_is_scaled_and_requeued_ends_with_the_weights_of_a_constant_s
     torch.testing.assert_close(job.weight, steady.weight, rtol=0, atol=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("deaths", "more"),
+    [
+        pytest.param((4, 5), {"every": 3}, id="the resume saves its step again, one batch later"),
+        pytest.param((9, 13), {"every": 4}, id="from the last batch of an epoch, and then from the next epoch"),
+        pytest.param((9,), {"every": None, "max_steps": 16}, id="from the end of an epoch, with max_steps"),
+    ],
+)
+def test_lightning_keeps_its_training_where_its_own_resume_does_not(job_of, deaths, more):
+    steady, job = job_of(with_lightning), job_of(with_lightning)
+    assert steady.run(1, is_elastic=False, **more) == 0
+    for step in deaths:
+        assert job.run(1, dies_at=step, **more) == KILLED
+    assert job.run(1, **more) == 0
+    torch.testing.assert_close(job.weight, steady.weight, rtol=0, atol=1e-5)
+
+
 @pytest.mark.parametrize("train", [with_transformers, with_lightning])
 def test_the_first_checkpoint_fixes_the_batch_and_a_fixed_job_keeps_its_own(job_of, train):
     job = job_of(train)
@@ -196,6 +215,7 @@ def test_the_first_checkpoint_fixes_the_batch_and_a_fixed_job_keeps_its_own(job_
     [
         (with_transformers, {"max_steps": lambda size: 8 // size}, "number of steps follows the world size"),
         (with_lightning, {"length": lambda size: 32 // size}, "schedule follows the world size"),
+        (with_lightning, {"frequency": 2}, "schedule follows the world size"),
         (with_lightning, {"devices": lambda _: 1}, "num_nodes=1"),
     ],
 )

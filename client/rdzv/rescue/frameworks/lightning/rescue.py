@@ -25,6 +25,7 @@ from rdzv.integrations.global_batch import Batch
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
+from rdzv.integrations.lightning.loop import count_begun_epoch
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.rescue.frameworks.deepspeed import rescue as deepspeed
 from rdzv.rescue.frameworks.lightning import datamodule, live_modules
@@ -385,7 +386,8 @@ class LightningAdapter:
         fit_loop = self._trainer.fit_loop
         if self.run.resumed is not None:
             fit_loop.load_state_dict(LightningPosition.of(self.run.resumed.position).before_step["loop"])
-            _count_begun_epoch(fit_loop)
+            count_begun_epoch(fit_loop)
+            fit_loop.restarting = True
             if not self._makes_loaders:
                 self._load_loader_states()
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
@@ -722,14 +724,6 @@ class LightningAdapter:
         if self.run.files.has_saved_end:
             self.run.files.restore_end()
         self.run.files.keep_end({}, loaded=None)
-
-
-def _count_begun_epoch(fit_loop: Any) -> None:
-    """A saved step is inside an epoch. Lightning tells that from its counts of begun epochs, but leaves these one short
-    after its own resume from the last batch of an epoch. It would then begin the saved epoch again."""
-    for counts in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
-        counts.ready = counts.started = counts.processed + 1
-    fit_loop.restarting = True
 
 
 def _loaders_of(loop: Any) -> list[Any]:
