@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 import transformers
 from packaging.version import Version
+from transformers import trainer as trainer_module
 
 from rdzv.api import worker
 from rdzv.api.checkpoints import files
@@ -126,6 +127,20 @@ class _Shortened:
         return getattr(self._loader, name)
 
 
+def skip_in_epoch(stock: Callable[..., Any], whole: Any, *more: Any, **named: Any) -> Any:
+    """Stands for `skip_first_batches`. With an older Accelerate, its loader has the order of the first epoch."""
+    loader = stock(whole, *more, **named)
+    if hasattr(whole, "iteration"):  # its epoch, which Transformers 4 has set before
+        loader.iteration = whole.iteration
+    return loader
+
+
+def keep_order(stack: ExitStack) -> None:
+    """Let a resume within an epoch finish the order of that epoch, until the stack is closed."""
+    if hasattr(trainer_module, "skip_first_batches"):
+        NAMES.wrap(stack, trainer_module, "skip_first_batches", skip_in_epoch)
+
+
 @contextmanager
 def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None]:
     """Give the trainer the numbers that keep its global batch, and the script's own ones afterwards."""
@@ -140,7 +155,8 @@ def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None
     if checkpoint is None and before is not None and (fixed.workers or not before.is_of(own_batch(trainer))):
         before = None  # the training begins again, so any batch is right
     adapter = GlobalBatch(trainer, before, fixed)
-    with adapter.applied():
+    with adapter.applied(), ExitStack() as stack:
+        keep_order(stack)
         yield adapter
 
 

@@ -26,6 +26,7 @@ from rdzv.integrations.transformers.batch import (
     GlobalBatch,
     fixed_in,
     from_rank_0,
+    keep_order,
     own_batch,
     saved_in,
 )
@@ -49,16 +50,19 @@ def following(
     given = dict(zip(("self", "resume_from_checkpoint", "trial"), args, strict=False)) | dict(named)
     with ExitStack() as stack:  # each part enters this stack
         if given.get("trial") is None and trainer.args.world_size == keeper.world_size():
-            _keep_training(stack, trainer, given.get("resume_from_checkpoint"), is_elastic=is_elastic)
+            checkpoint = checkpoint_of(trainer, given.get("resume_from_checkpoint"))
+            if checkpoint is not None and (is_elastic or saving.is_ours(checkpoint)):
+                keep_order(stack)
+            _keep_training(stack, trainer, checkpoint, is_elastic=is_elastic)
             saving.attach(stack, trainer)
         yield stock
 
 
-def _keep_training(stack: ExitStack, trainer: Any, resume_from_checkpoint: Any, *, is_elastic: bool) -> None:
+def _keep_training(stack: ExitStack, trainer: Any, checkpoint: str | None, *, is_elastic: bool) -> None:
     if path := missing(OF_DEFAULT, {"trainer": trainer}):
         keeper.hold_size(f"Transformers {transformers.__version__} has no {path}", is_elastic=is_elastic)
     elif not getattr(trainer.args.accelerator_config, "split_batches", False):
-        _Train(trainer, checkpoint_of(trainer, resume_from_checkpoint), is_elastic=is_elastic).attach(stack)
+        _Train(trainer, checkpoint, is_elastic=is_elastic).attach(stack)
     elif why := _fixed_in(trainer).workers:  # its batch is global already
         keeper.hold_size(why, is_elastic=is_elastic)
     elif is_elastic:

@@ -24,6 +24,7 @@ NAMES = PrivateNames(
         "trainer.get_train_dataloader",
         "trainer.set_initial_training_values",
         "trainer.callback_handler.on_train_begin",
+        "module.skip_first_batches",
         # for a requested save
         "trainer._get_output_dir",
         "trainer._maybe_log_save_evaluate",
@@ -39,7 +40,6 @@ NAMES = PrivateNames(
         "trainer.callback_handler.on_train_end",
         "trainer.get_batch_samples",
         "module.deepspeed_load_checkpoint",
-        "module.skip_first_batches",
         # for an export
         "trainer.args.output_dir",
         "trainer.args.push_to_hub",

@@ -21,7 +21,7 @@ from transformers import trainer_utils
 
 from rdzv.compat import patching
 from rdzv.compat.swallowed import suppress
-from rdzv.integrations import requested
+from rdzv.integrations import keeper, requested
 from rdzv.integrations.private_names import missing
 from rdzv.integrations.requested import NotSaved, Request
 from rdzv.integrations.transformers.private import NAMES, OF_SAVING, OLD_LISTER
@@ -35,7 +35,7 @@ def attach(stack: ExitStack, trainer: Any) -> None:
     if not requested.enter(stack):
         return
     listers = [(it, "sort_checkpoints") for it in (trainer_utils, trainer_module) if hasattr(it, "sort_checkpoints")]
-    listers += [(trainer, OLD_LISTER)] if hasattr(trainer, OLD_LISTER) else []
+    listers += [(type(trainer), OLD_LISTER)] if hasattr(trainer, OLD_LISTER) else []
     if path := missing(OF_SAVING, {"trainer": trainer}) or ("" if listers else "sort_checkpoints"):
         requested.allow(f"this version of Transformers has no {path}")
         return
@@ -81,7 +81,8 @@ def _is_within_generation(trainer: Any) -> bool:
     return True
 
 
-def _is_ours(folder: str | Path) -> bool:
+def is_ours(folder: str | Path) -> bool:
+    """Return whether this checkpoint was saved on request."""
     return any(os.path.exists(os.path.join(folder, mark)) for mark in (PASSING, KEPT))
 
 
@@ -91,7 +92,7 @@ def _identity(folder: Path) -> bytes:
 
 
 def _without_ours(stock: Callable[..., list[str]], /, *args: Any, **named: Any) -> list[str]:
-    return [folder for folder in stock(*args, **named) if not _is_ours(folder)]
+    return [folder for folder in stock(*args, **named) if not is_ours(folder)]
 
 
 class _Saves:
@@ -122,9 +123,9 @@ class _Saves:
         trainer, state, control = self._trainer, self._trainer.state, self._trainer.control
         is_after_epoch, self._step = state.global_step == self._step, state.global_step
         epoch = state.epoch or 0
-        if self._is_stream and (is_after_epoch or epoch >= 1):
+        if self._is_stream and (is_after_epoch or epoch >= 1 or trainer.accelerator.gradient_state.end_of_dataloader):
             self._can_save = False
-            requested.allow("its stream has begun again, and a resume would skip the batches of all its passes")
+            requested.allow("its stream has ended once, and a resume would skip the batches of all its passes")
         elif control.should_training_stop or _is_within_generation(trainer):
             pass
         elif is_after_epoch or not (control.should_epoch_stop or epoch % 1 == 0):  # else the epoch's end follows
@@ -160,7 +161,7 @@ class _Saves:
         try:
             request.publish(target, lambda staged: self._write(staged, KEPT if request.keeps else PASSING), _move)
         except NotSaved:
-            if trainer.args.should_save and not _is_ours(target):  # a subclass has begun it, and a resume would take it
+            if trainer.args.should_save and not is_ours(target):  # a subclass has begun it, and a resume would take it
                 shutil.rmtree(target, ignore_errors=True)
             raise
         self._remove_earlier()
@@ -197,7 +198,10 @@ class _Saves:
 
 
 def _move(staged: Path, target: Path) -> None:
-    if target.is_dir() and not _is_ours(target):  # a subclass has written its own files there during this save
+    if target.is_dir() and not is_ours(target):  # a subclass has written its own files there during this save
         for entry in target.iterdir():
             entry.rename(staged / entry.name)
     staged.rename(target)
+
+
+keeper.hide_from_children(_Saves)

@@ -299,6 +299,38 @@ def test_the_files_of_a_subclass_are_in_the_checkpoint(tmp_path):
     assert {"by_argument", "by_path", "optimizer.pt"} <= set(os.listdir(job.out / "checkpoint-2"))
 
 
+def test_no_save_after_the_last_batch_of_a_stream(tmp_path):
+    """Transformers 4 would end a resume from there as a success."""
+    job = Job(tmp_path, with_transformers, is_stream=True, max_steps=12, save_strategy="steps")
+    job.run(1, {7: "passing", 8: "passing"}, dies_at=9)
+    assert job.results == ["checkpoint-7"]
+
+
+def test_a_resume_finishes_the_order_of_its_epoch_with_an_older_accelerate(tmp_path, monkeypatch):
+    from transformers import trainer
+
+    def skip_first_batches(loader, count, stock=trainer.skip_first_batches):
+        rest = stock(loader, count)
+        rest.iteration = 0
+        return rest
+
+    def subclass(kind):
+        class Old(kind):
+            def get_resumed_dataloader(self, loader, count):
+                loader.set_epoch(int(self.state.epoch))  # before the skip, and not after it
+                rest = super().get_resumed_dataloader(loader, count)
+                rest.set_epoch = lambda _, stock=rest.set_epoch: stock(rest.iteration)
+                return rest
+
+        return Old
+
+    monkeypatch.setattr(trainer, "skip_first_batches", skip_first_batches)
+    job = Job(tmp_path, with_transformers, subclass=subclass)
+    job.run(1, {11: "passing"}, dies_at=12)
+    assert job.run() == 11
+    assert job.has_trained_each_sample_in_each_epoch()
+
+
 def test_no_save_within_a_generation(tmp_path):
     def subclass(kind):
         class Generating(kind):
@@ -322,7 +354,7 @@ def test_no_save_within_a_generation(tmp_path):
         (with_transformers, {"save_only_model": True}, "save_only_model"),
         (with_transformers, {"ignore_data_skip": True}, "ignore_data_skip"),
         (with_transformers, {"accelerator_config": {"use_seedable_sampler": False}}, "another order"),
-        (with_transformers, {"is_stream": True, "max_steps": 12}, "its stream has begun again"),
+        (with_transformers, {"is_stream": True, "max_steps": 12}, "its stream has ended once"),
         (with_lightning, {"save_last": True, "is_stream": True}, "would begin the epoch again"),
         (with_lightning, {"save_last": True, "save_weights_only": True}, "no full ModelCheckpoint"),
         (with_lightning, {"monitor": "score"}, "no full ModelCheckpoint"),

@@ -34,12 +34,19 @@ def loss_of(model, x, step, dies_at):
     return (torch.nn.functional.linear(x, model.weight) - x.sum(1, keepdim=True)).square().mean()
 
 
+def assert_hidden(ours):
+    assert b"rdzv." not in bytes(ForkingPickler.dumps(ours)), "a loader's new process may lack our package"
+
+
 def with_transformers(folder, is_elastic, dies_at, callbacks=(), **more):
     from transformers import Trainer, TrainingArguments
     from transformers.trainer_utils import get_last_checkpoint
 
     class Model(torch.nn.Linear):
         def forward(self, x):
+            ours = [vars(part).values() for part in (trainer, trainer.callback_handler)]
+            calls = [value.func for values in ours for value in values if isinstance(value, partial)]
+            assert_hidden([call for call in calls if call.__module__.startswith("rdzv.")])
             return {"loss": loss_of(self, x, trainer.state.global_step, dies_at)}
 
     options = {"num_train_epochs": 2, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
@@ -62,8 +69,7 @@ def with_lightning(
     class Model(LightningModule):
         def training_step(self, x, _):
             added = [callback for callback in self.trainer.callbacks if callback not in own]
-            ours = (added, vars(self.trainer.fit_loop.epoch_loop).get("on_run_start"))
-            assert b"rdzv." not in bytes(ForkingPickler.dumps(ours)), "a loader's new process may lack our package"
+            assert_hidden((added, vars(self.trainer.fit_loop.epoch_loop).get("on_run_start")))
             return loss_of(self, x, self.global_step, dies_at)
 
         def configure_optimizers(self):

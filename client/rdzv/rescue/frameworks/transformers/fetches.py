@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from rdzv.integrations.transformers.batch import skip_in_epoch
 from rdzv.state import generators
 
 
@@ -26,11 +27,9 @@ class _RestOfEpoch:
 
 def skip_first_batches(stock: Callable[..., Any], whole: Any, *more: Any, **named: Any) -> Any:
     """Stands for Accelerate's function."""
-    place = vars(getattr(loader := stock(whole, *more, **named), "base_dataloader", loader))
+    place = vars(getattr(loader := skip_in_epoch(stock, whole, *more, **named), "base_dataloader", loader))
     if hasattr(place.get("batch_sampler"), "skip_batches"):
         place["batch_sampler"] = _RestOfEpoch(place["batch_sampler"])
-    if hasattr(whole, "iteration"):  # its epoch, which Transformers 4 has set before
-        loader.iteration = whole.iteration
     return loader
 
 
