@@ -217,8 +217,11 @@ def test_a_save_without_a_stop_changes_no_weight_and_a_printed_one_stays(tmp_pat
     if train is with_transformers:
         assert json.loads((kept / "trainer_state.json").read_text())["global_step"] == 2
         assert torch.load(kept / "training_args.bin", weights_only=False).output_dir == str(job.out)
+        assert (kept / "rdzv_kept").exists()
     else:
         assert torch.load(kept)["global_step"] == 2
+        stored = {"batch", "job", "plan", "seed", "saved_after", "metrics", "should_stop", "is_passing"}
+        assert set(torch.load(kept)["callbacks"]["RendezvousCallback"]) == stored
 
 
 def test_lightning_saves_its_place_after_its_own_resume_from_the_last_batch_of_an_epoch(tmp_path):
@@ -277,6 +280,7 @@ def test_an_existing_folder_is_not_replaced_and_ours_is_never_the_best_one(tmp_p
 def test_a_checkpoint_that_the_user_has_moved_is_not_removed(tmp_path):
     first, second = Job(tmp_path / "first", with_transformers), Job(tmp_path / "second", with_transformers)
     first.run(1, {2: "passing"}, dies_at=3)
+    assert (first.out / "checkpoint-2/rdzv_requested").read_text() == str(first.out.resolve() / "checkpoint-2")
     (first.out / "checkpoint-2").rename(second.out / "checkpoint-2")
     second.run(1, {4: "passing", 5: "passing"}, dies_at=6)
     assert second.files == ["checkpoint-2", "checkpoint-5"]

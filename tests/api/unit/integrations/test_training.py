@@ -79,3 +79,10 @@ def test_a_record_of_the_callback_and_one_of_a_later_release_are_read():
     assert Training.from_json({"batch": BATCH.to_json()}) == Training(batch=BATCH)
     later = SAVED.to_json() | {"more": 1, "plan": {**SAVED.plan, "other": "text"}}
     assert Training.from_json(later) == SAVED
+
+
+def test_a_record_keeps_its_stored_keys():
+    batch = {"workers": 2, "per_worker": 4, "asked": 2, "accumulated": 2, "reduced": 0, "steps": 0}
+    plan = dict.fromkeys(("steps", "epoch", "warmup", "rate", "schedule", "samples"), 1.0)
+    stored = {"batch": batch, "job": "ours", "plan": plan}
+    assert Training.from_json(stored).to_json() == stored
