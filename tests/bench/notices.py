@@ -9,7 +9,6 @@ from collections.abc import Callable
 from tests.bench.harness import BenchFailed, Scenario, command_path, scenario, wait_for
 from tests.bench.report import Case
 
-NOTICES = 30
 SAVE_STEPS = 500
 STEP_S = 0.1  # a sleep, in place of a GPU
 GRACE_S = 30.0
@@ -74,7 +73,7 @@ class _Run:
             raise BenchFailed(f"the launcher has not ended\n{self._scene.log_tails()}") from error
 
 
-def notices(count: int = NOTICES, steps_max: int = SAVE_STEPS) -> list[Case]:
+def notices(count: int) -> list[Case]:
     """The lost time lasts from the last step before a notice until the job begins a new one, less that one step."""
     repeated = Case(f"a notice to a Trainer that saves every {SAVE_STEPS} steps|steps repeated", "steps", SAVE_STEPS)
     lost = Case("the same|time lost", "s", BOUND_S)
@@ -84,7 +83,7 @@ def notices(count: int = NOTICES, steps_max: int = SAVE_STEPS) -> list[Case]:
             (scene.folder / "train.py").write_text(WORKER)
             run, again = _Run(scene, side, 0), 0
             for number in range(1, count + 1):
-                run.trains(again + draw.randint(2, steps_max))
+                run.trains(again + draw.randint(2, SAVE_STEPS))
                 run.stop()
                 last, last_at = run.steps()[-1]
                 run = _Run(scene, side, number)
@@ -97,4 +96,4 @@ def notices(count: int = NOTICES, steps_max: int = SAVE_STEPS) -> list[Case]:
     return [repeated, lost]
 
 
-BENCHES: dict[str, Callable[[int], list[Case]]] = {"notices": lambda _repeat: notices()}
+BENCHES: dict[str, Callable[[int], list[Case]]] = {"notices": notices}
