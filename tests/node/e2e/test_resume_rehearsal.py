@@ -67,11 +67,17 @@ def test_all_nodes_have_the_same_verdict(jobs, project, word, code, text):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["transformers", "lightning"])
-def test_a_trainer_is_asked_for_its_checkpoint(jobs, project, kind):
-    node = rehearse(jobs, project, "--standalone", str(WORKERS / "seldom_saving.py"), kind, "out")
-    assert (node.ends(), PASSED in node.text(), (project / "out/final").exists()) == (0, True, False)
-    assert ("which those of Lightning may lack" in node.text()) == (kind == "lightning")
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("transformers out", 0, PASSED),
+        ("lightning out by-epoch", 0, PASSED),
+        ("lightning out", 1, "the resume loses the place in the data"),  # as from its own saves within an epoch
+    ],
+)
+def test_a_trainer_is_asked_for_its_checkpoint(jobs, project, words, code, text):
+    node = rehearse(jobs, project, "--standalone", str(WORKERS / "seldom_saving.py"), *words.split())
+    assert (node.ends(), text in node.text(), (project / "out/final").exists()) == (code, True, False)
 
 
 @pytest.mark.slow

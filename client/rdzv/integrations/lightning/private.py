@@ -66,6 +66,7 @@ NAMES = PrivateNames(
         "saver._every_n_train_steps",
         "saver._monitor_candidates",
         "saver._save_checkpoint",
+        "saver._train_time_interval",
         "epoch._should_check_val_fx",
         "fetchers._PrefetchDataFetcher",
         "closure._result",

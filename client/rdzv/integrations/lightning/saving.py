@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch.utils.data import DistributedSampler, RandomSampler
 
-from rdzv.api import publishing
+from rdzv.api import publishing, worker
 from rdzv.compat import patching
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations import requested
@@ -112,6 +112,15 @@ def _has_own_share(trainer: Any) -> bool:
     sampler = trainer.train_dataloader.batch_sampler.sampler
     workers = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
     return bool(workers == (sampler.num_replicas if type(sampler) is DistributedSampler else 1))
+
+
+def _loses_its_place(trainer: Any) -> bool:
+    """Return whether the script saves within an epoch, which a resume from Lightning's own state begins again."""
+    saver = saver_of(trainer)
+    validates_within = trainer.enable_validation and (trainer.val_check_batch or 0) < trainer.num_training_batches
+    by_steps = saver._every_n_train_steps % trainer.num_training_batches
+    saves_within = by_steps or saver._train_time_interval or validates_within
+    return bool(saves_within) and not loaders.resumes_itself(trainer.train_dataloader)
 
 
 class _Saves:
@@ -222,6 +231,10 @@ class _Saves:
 
     def _write(self, staged: Path, place: str, passing: str) -> None:
         trainer, key = self._trainer, self._callback.state_key
+        # A rehearsal tries the script's own resume, so this checkpoint must lose what the script's would.
+        if worker.REHEARSAL in os.environ and self._callback not in trainer.callbacks and _loses_its_place(trainer):
+            trainer.save_checkpoint(staged, weights_only=False)
+            return
         if place == AFTER_BATCH:
             count_begun_epoch(trainer.fit_loop)
 

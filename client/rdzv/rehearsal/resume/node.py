@@ -59,7 +59,6 @@ class ResumeRehearsal(Conductor[Plan]):
         self._last = 0  # the mark of the last recorded step
         self._killed_at = self._spawned_at = 0.0
         self._costs: list[str] = []
-        self._has_asked = False
         super().__init__(Plan(began_ns=time.time_ns(), first=options.rehearse_after), options, environ, *more)
 
     async def run(self) -> orders.Exit:
@@ -140,7 +139,6 @@ class ResumeRehearsal(Conductor[Plan]):
                 may_ask = False
                 if self._known().newest is None or self._plan.first:
                     self._inform("rehearsal: asking the trainer for a checkpoint")
-                    self._has_asked = True
                     saves.requests.signalled()
             if time.monotonic() >= remind_at:
                 remind_at += REMIND_S
@@ -175,7 +173,7 @@ class ResumeRehearsal(Conductor[Plan]):
         blurred = min(blurs, key=lambda it: (it.later, it.rounding is not None, it.rank), default=None)
         mine = [self._by_loads(seat, loss) for it in pairs for loss in losses.of_rank(it, blurred)]
         found = losses.causes(await self._gather(seat, "losses", mine, Loss))
-        seen = await self._gather(seat, "seen", [_seen(pairs, blurred, has_asked=self._has_asked)], verdict.Seen)
+        seen = await self._gather(seat, "seen", [_seen(pairs, blurred)], verdict.Seen)
         if found and losses.is_undecided(found, blurred):
             return verdict.saved_late(found[0])
         if found:
@@ -195,7 +193,7 @@ class ResumeRehearsal(Conductor[Plan]):
         return replace(loss, cause="no load", name=failures[-1].path if failures else "")
 
 
-def _seen(pairs: list[Pair], blurred: Blur | None, *, has_asked: bool) -> verdict.Seen:
+def _seen(pairs: list[Pair], blurred: Blur | None) -> verdict.Seen:
     rank, generators = next(((it.rank, lost) for it in pairs if (lost := losses.lost_generators(it))), (0, []))
     return verdict.Seen(
         steps=min(len(set(map(it.later, range(len(it.then.steps))))) for it in pairs),
@@ -205,7 +203,6 @@ def _seen(pairs: list[Pair], blurred: Blur | None, *, has_asked: bool) -> verdic
         variables=tuple(losses.without_effect(pairs[0], blurred)),
         is_lightning=losses.is_lightning(pairs[0]),
         has_late_plateau=bool(losses.late_plateaus(pairs[0])),
-        has_asked=has_asked,
     )
 
 

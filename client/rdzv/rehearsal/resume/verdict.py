@@ -56,7 +56,6 @@ class Seen:
     variables: tuple[str, ...] = ()  # not restored, and without effect
     is_lightning: bool = False
     has_late_plateau: bool = False
-    has_asked: bool = False  # for a checkpoint
 
 
 def _step(saved: Checkpoint, later: int = 0) -> int:
@@ -123,11 +122,6 @@ def passed(saved: Checkpoint, blurred: Blur | None, seen: Sequence[Seen]) -> Con
         lines.append(f"not restored, without effect on these steps: {listed(variables, SHOWN)}")
     if seen[0].has_late_plateau:
         lines.append("Lightning saves before it updates ReduceLROnPlateau, so the resume lacks one update of that")
-    if any(it.is_lightning and it.has_asked for it in seen):
-        lines.append(
-            "a requested checkpoint has the place in the epoch, which those of Lightning may lack; to wait for one of "
-            "these, give --rdzv-conf=same_training=0"
-        )
     return Conclusion(True, (*lines, *_random(seen), *_unseen(seen)))
 
 

@@ -50,10 +50,11 @@ def with_lightning():
             return torch.optim.Adam(self.parameters())
 
     model, last = Model(), OUT / "last.ckpt"
+    every = {"every_n_epochs" if "by-epoch" in sys.argv else "every_n_train_steps": STEPS}
     model.layer = torch.nn.Linear(3, 1, bias=False)
     trainer = Trainer(
         strategy="ddp", devices=1, num_nodes=int(os.environ["WORLD_SIZE"]), max_steps=STEPS, logger=False,
-        callbacks=[ModelCheckpoint(OUT, every_n_train_steps=STEPS, save_last=True)], enable_progress_bar=False,
+        callbacks=[ModelCheckpoint(OUT, **every, save_last=True)], enable_progress_bar=False,
     )  # fmt: skip
     loader = torch.utils.data.DataLoader(torch.randn(1024, 3), batch_size=8, shuffle=True)
     trainer.fit(model, loader, ckpt_path=last if last.exists() else None)
