@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rdzv.compat import library_private
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, kept
 
 # The keys of a plan, which checkpoints have, and their meaning for people.
@@ -80,11 +81,10 @@ def sizes_of(batch: Batch, fixed: Fixed) -> tuple[int, int]:
 
 def can_keep(batch: Batch, workers: int, fixed: Fixed) -> bool:
     """Return whether this many workers could keep the batch, if the script has the same numbers then."""
-    try:
+    with suppress(WorldSizeError):
         kept(batch, replace(batch, workers=workers, accumulated=batch.asked, reduced=0), fixed)
-    except WorldSizeError:
-        return False
-    return True
+        return True
+    return False
 
 
 def with_norms(fixed: Fixed, model: Any) -> Fixed:
