@@ -24,7 +24,7 @@ $(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.installed-demo: pyproject.toml constraints.txt | $(BIN)/pip
-	@echo "Installing rendezvousd, torch and scikit-learn in $(VENV). The first time, this takes a few minutes."
+	@echo "Installing rendezvousd, torch and Transformers in $(VENV). The first time, this takes a few minutes."
 	$(INSTALL) '$(TORCH)' --editable '.[torch,demo]'
 	@touch $@
 
@@ -38,7 +38,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt rendezvousd/common/releases.p
 help:  ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:[^#]*## / { printf "  %-11s%s\n", $$1, $$2 }' Makefile
 
-demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
+demo: $(VENV)/.installed-demo  ## train through a crash, a hang, a lost node and a new one
 	$(BIN)/python examples/demo.py
 
 gpu-check:  ## try the main features on one GPU or two, with the torch of the active Python; ROWS chooses some

@@ -1,9 +1,8 @@
-"""A training on two nodes that survives faults: `make demo`.
+"""One training through four events: `make demo`.
 
-It starts a daemon and two nodes on this machine, each with two workers that learn handwritten digits. Their script,
-digits.py, has the four lines of a hand-written loop, and saves no checkpoint. The demo kills a worker, kills a whole
-node, and starts that node again. At the end it prints how long each recovery took, and how many steps it repeated. It
-waits for the output of other processes, never for a fixed time.
+It starts a daemon and two nodes on this machine. Their script, digits_trainer.py, is an ordinary one of Hugging Face
+Trainer. A worker crashes, a worker hangs, a node dies, and a node joins. At the end it prints what each event has cost,
+and compares the weights with those of a run without faults. It waits for output, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import json
 import os
 import re
 import secrets
+import shlex
 import signal
 import socket
 import subprocess
@@ -20,27 +20,22 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
+from safetensors.numpy import load_file
 
-TRAINING = Path(__file__).with_name("digits.py")
-WORKERS = 2  # per node
-EPOCHS = 1000  # the demo ends the training sooner
-STEP_DELAY_S = 0.06  # makes an epoch last about 1.5 s, so that there is time for faults
-STEPS_BEFORE_FAULT = 10  # after the end of an epoch, which has 23
-REPEATED_MAX = 2  # steps for each fault, unless a worker prints another limit, as on a busy machine
-ACCURACY_MIN = 0.95
+TRAINING = Path(__file__).resolve().with_name("digits_trainer.py")
+HANG_S = 8
+STEPS_BEFORE_FAULT = 7  # after a checkpoint; the script saves every 20 steps
+ROUNDING = 1e-3  # the largest difference of a weight that another order of the sums explains
 
-START_BOUND_S = 120.0  # to import torch and scikit-learn four times on a busy machine
-NOTICE_BOUND_S = 30.0
-AGAIN_BOUND_S = 120.0
-END_BOUND_S = 180.0
+START_BOUND_S = 180.0  # to import torch and Transformers on a busy machine
+NOTICE_BOUND_S = 60.0
 
-RESUMES = r"rdzv: resuming from the \w+ of step \d+"
-COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33"}
+COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33", "node-c": "32", "calm": "34"}
 
 
 class DemoFailed(Exception):
@@ -78,17 +73,10 @@ class Output:
         self.log("demo", text)
         return time.monotonic()
 
-    def find(self, pattern: str, since: float, sources: Iterable[str] = ("node-a", "node-b")) -> Line | None:
+    def find(self, pattern: str, since: float) -> Line | None:
         """Return the first line since then that matches the pattern."""
         with self._changed:
-            return next(
-                (x for x in self._lines if x.at >= since and x.source in sources and re.search(pattern, x.text)), None
-            )
-
-    def findall(self, pattern: str) -> list[str]:
-        """Return the matches of the pattern's group in all lines."""
-        with self._changed:
-            return [match for line in self._lines for match in re.findall(pattern, line.text)]
+            return next((x for x in self._lines if x.at >= since and re.search(pattern, x.text)), None)
 
     def wait_for_more(self, timeout_s: float) -> None:
         """Wait for the next line."""
@@ -107,6 +95,16 @@ class Output:
         print(f"{at - self.began:6.1f} s  {name} | {text}", flush=True)
 
 
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A line of the script's own log."""
+
+    number: int
+    workers: int
+    pid: int  # of rank 0, so each round has another one
+    at: float  # by time.time
+
+
 @dataclass
 class Processes:
     """The processes of the demo. On exit all of them are killed, with everything that they started."""
@@ -116,52 +114,44 @@ class Processes:
     folder: Path
     token: str = field(default_factory=secrets.token_hex)
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
-    _started: set[str] = field(default_factory=set)
     _seen: dict[int, psutil.Process] = field(default_factory=dict)  # all processes ever found below them
 
     def start_daemon(self) -> None:
         """Wait until the daemon accepts connections."""
-        self._start("daemon", [command("rendezvousd"), "--listen", f"127.0.0.1:{self.port}", "--backend=memory"])
-        give_up_at = time.monotonic() + START_BOUND_S
-        while not self._listens():
-            self.check()
-            if time.monotonic() > give_up_at:
-                raise DemoFailed(f"the daemon does not listen on port {self.port} after {START_BOUND_S:.0f} s")
-            self.output.wait_for_more(0.05)
+        options = [f"--listen=127.0.0.1:{self.port}", "--backend=memory", "--log-level=warning"]
+        self._start("daemon", [command("rendezvousd"), *options])
+        self.wait_until("the daemon listens", self._listens)
 
     def start_node(self, name: str) -> None:
         """Start one launcher, as on a separate machine."""
         options = [
-            "--rescue",
-            f"--rescue-dir={self.folder / 'rescues'}",
             "--nnodes=1:2",
-            f"--nproc-per-node={WORKERS}",
             "--max-restarts=3",
+            f"--hang-timeout={HANG_S}",
+            "--checkpoint-dir=out",
+            "--resume-args=--resume {}",
             f"--rdzv-endpoint=127.0.0.1:{self.port}",
             "--rdzv-id=demo",
             f"--node-name={name}",
         ]
-        script = [
-            str(TRAINING),
-            f"--epochs={EPOCHS}",
-            f"--step-delay={STEP_DELAY_S}",
-            f"--stop-file={self.folder / 'stop'}",
-            f"--step-log={self.folder / 'steps'}",
-        ]
-        self._start(name, [command("rdzvrun"), *options, *script])
+        self._start(name, [command("rdzvrun"), *options, str(TRAINING)])
 
-    def steps(self, in_round: int | None = None) -> list[int]:
-        """Return the steps that any worker has finished, by the script's own log."""
-        lines = re.findall(r"(\d+) (\d+)\n", (self.folder / "steps").read_text())
-        return [int(step) for number, step in lines if in_round in (None, int(number))]
+    def start_calm_run(self) -> None:
+        """Start the same training without faults, in its own folder."""
+        (folder := self.folder / "calm").mkdir()
+        (folder / "hurry").touch()
+        self._start("calm", [command("rdzvrun"), "--standalone", "--nproc-per-node=2", str(TRAINING)], folder)
 
-    def wait_for_middle_of_epoch(self) -> None:
-        """Wait for some steps. Call it at the end of an epoch."""
-        wanted, give_up_at = max(self.steps()) + STEPS_BEFORE_FAULT, time.monotonic() + AGAIN_BOUND_S
-        while max(self.steps()) < wanted:
-            if time.monotonic() > give_up_at:
-                raise DemoFailed(f"step {wanted}: not within {AGAIN_BOUND_S:.0f} s")
-            self.output.wait_for_more(0.02)
+    def steps(self) -> list[Step]:
+        """Return all that the job has made, also repeated ones."""
+        log = self.folder / "out" / "steps"
+        lines = re.findall(r"(\d+) (\d+) (\d+) (\S+)\n", log.read_text() if log.exists() else "")
+        return [Step(int(number), int(workers), int(pid), float(at)) for number, workers, pid, at in lines]
+
+    def wait_for_unsaved_steps(self) -> None:
+        """Wait until a fault would lose some steps."""
+        known = len(self.steps())
+        self.wait_until("steps", lambda: any(it.number % 20 == STEPS_BEFORE_FAULT for it in self.steps()[known:]))
 
     def workers(self, name: str) -> list[psutil.Process]:
         """Return the node's training processes, oldest first."""
@@ -176,13 +166,13 @@ class Processes:
             raise DemoFailed(f"{name} has no worker processes")
         return sorted(found, key=lambda process: process.create_time())
 
-    def kill_node(self, name: str) -> float:
-        """Send SIGKILL to the launcher only; return the time just before."""
-        launcher = self.running.pop(name)
-        killed_at = time.monotonic()
+    def kill_node(self, name: str) -> None:
+        """Send SIGKILL to the launcher only. Its workers must die with it."""
+        orphans, launcher = self.workers(name), self.running.pop(name)
         launcher.kill()
         launcher.wait()
-        return killed_at
+        if alive := psutil.wait_procs(orphans, timeout=NOTICE_BOUND_S)[1]:
+            raise DemoFailed(f"{len(alive)} workers of {name} are still alive after {NOTICE_BOUND_S:.0f} s")
 
     def check(self) -> None:
         """Raise DemoFailed if a process has ended that should run."""
@@ -190,25 +180,23 @@ class Processes:
             if process.poll() is not None:
                 raise DemoFailed(f"{name} has ended by itself, with exit code {process.returncode}")
 
-    def wait_for(self, what: str, pattern: str, since: float, bound_s: float) -> Line:
-        """Return the first matching line of a node since then. Raises DemoFailed if there is none in time."""
-        give_up_at = time.monotonic() + bound_s
-        while (line := self.output.find(pattern, since)) is None:
+    def wait_until(self, what: str, holds: Callable[[], object], pause_s: float = 0.02) -> None:
+        """Raises DemoFailed if it does not hold in time."""
+        give_up_at = time.monotonic() + START_BOUND_S
+        while not holds():
             self.check()
             if time.monotonic() > give_up_at:
-                raise DemoFailed(f"{what}: not within {bound_s:.0f} s")
-            self.output.wait_for_more(0.2)
-        return line
+                raise DemoFailed(f"{what}: not within {START_BOUND_S:.0f} s")
+            time.sleep(pause_s)
 
     def wait_for_zygotes(self) -> None:
         """Wait until both nodes have preloaded what the script imports. A fault before that costs these imports."""
-        self.output.demo("waiting until the zygotes have learned the script's imports; the training goes on")
-        give_up_at = time.monotonic() + START_BOUND_S
-        while [node["learning"] for node in json.loads(self.startup("-o", "json"))] != ["learned"] * 2:
-            if time.monotonic() > give_up_at:
-                raise DemoFailed(f"the zygotes have not learned the imports after {START_BOUND_S:.0f} s")
-            self.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
-        self.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
+        self.output.demo("waiting until the nodes have learned the script's imports; the training goes on")
+
+        def have_learned() -> bool:
+            return [node["learning"] for node in json.loads(self.startup("-o", "json"))] == ["learned"] * 2
+
+        self.wait_until("the nodes learn the imports", have_learned, pause_s=1.0)
 
     def startup(self, *options: str) -> str:
         """Return the output of `rdzvctl startup`. Raises DemoFailed."""
@@ -243,19 +231,17 @@ class Processes:
                 left.kill()  # psutil notices if the pid belongs to another process now
         psutil.wait_procs(list(self._seen.values()), timeout=5)
 
-    def _start(self, name: str, arguments: list[str]) -> None:
-        accuracy_line = " ".join([Path(arguments[0]).name, *(shorten_paths(argument) for argument in arguments[1:])])
-        self.output.demo(
-            f"$ {accuracy_line}" if name not in self._started else f"{name} is started again with the same command"
-        )
-        self._started.add(name)
+    def _start(self, name: str, arguments: list[str], folder: Path | None = None) -> None:
+        self.output.demo(f"$ {shlex.join([Path(arguments[0]).name, *map(shorten_paths, arguments[1:])])}")
         process = subprocess.Popen(
             arguments,
+            cwd=folder or self.folder,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,  # Ctrl-C is for the demo, which stops the others
-            env={**os.environ, "RENDEZVOUSD_TOKEN": self.token},  # other processes cannot join
+            # Other processes cannot join, and the nodes share the cores of this machine.
+            env={**os.environ, "RENDEZVOUSD_TOKEN": self.token, "OMP_NUM_THREADS": "1"},
         )
         self.running[name] = process
         threading.Thread(target=self._listen, args=(name, process), daemon=True).start()
@@ -273,124 +259,105 @@ class Processes:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
-    """One line of the final table, in seconds. None: does not apply."""
+class Cost:
+    """One line of the final table."""
 
     what: str
-    noticed_s: float | None  # until a launcher prints that the round is over
-    ranks_s: float  # until a launcher has new ranks and starts its workers
-    training_s: float  # until all workers have imported torch, connected, and restored the last step
-    repeated: int | None = None  # finished steps that were made again
+    workers: int  # afterwards
+    steps: int  # that were made again
+    seconds: float  # from the last step before the event to the first new one
 
 
 def run_steps(processes: Processes) -> list[str]:
-    """Run all steps. Return the lines of the final table."""
+    """Run the whole demo. Return its last lines."""
     output = processes.output
     processes.start_daemon()
-    began = time.monotonic()
     processes.start_node("node-a")
     processes.start_node("node-b")
-    training = wait_for_training(processes, 2 * WORKERS, began, START_BOUND_S, "ready to train")
-    recoveries = [Recovery("both nodes started", None, wait_for_ranks(processes, began) - began, training.at - began)]
+    processes.wait_until("the first checkpoint", lambda: len(processes.steps()) > 20)
     processes.wait_for_zygotes()
-
-    recoveries.append(fail_worker(processes, "node-b"))
-    for line in ("$ rdzvctl startup", *processes.startup().splitlines()):
-        output.demo(line)
-    recoveries.append(fail_node(processes, "node-b"))
-
-    began = time.monotonic()
-    processes.start_node("node-b")
-    training = wait_for_training(processes, 2 * WORKERS, began, AGAIN_BOUND_S)
-    recoveries.append(
-        Recovery("node-b started again", None, wait_for_ranks(processes, began) - began, training.at - began)
-    )
-
-    processes.wait_for("20 epochs", r"epoch ([2-9]\d|\d{3})/", 0.0, END_BOUND_S)
-    (processes.folder / "stop").touch()
-    for name in ("node-a", "node-b"):
-        processes.wait_for_end(name, END_BOUND_S)
-    finished_at = time.monotonic()
-    pattern = r"accuracy on \d+ held-out digits: ([0-9.]+)"
-    accuracy_line = re.search(pattern, processes.wait_for("the accuracy", pattern, began, NOTICE_BOUND_S).text)
-    assert accuracy_line is not None
-    accuracy = float(accuracy_line[1])
-    if accuracy < ACCURACY_MIN:
-        raise DemoFailed(f"the accuracy is {accuracy:.4f}, below {ACCURACY_MIN}")
+    costs = [
+        meet(processes, "a worker crashes", crash, workers=2),
+        meet(processes, "a worker hangs", hang, workers=2),
+        meet(processes, "a node dies", lose_node, workers=1),
+        meet(processes, "a node joins", lambda it: it.start_node("node-c"), workers=2),
+    ]
+    output.demo("no further events; the script now reads its samples at full speed")
+    (processes.folder / "hurry").touch()
+    for name in ("node-a", "node-c"):
+        processes.wait_for_end(name, START_BOUND_S)
+    output.demo("the same training without faults, for comparison")
+    processes.start_calm_run()
+    processes.wait_for_end("calm", START_BOUND_S)
     processes.running["daemon"].terminate()
     processes.wait_for_end("daemon", NOTICE_BOUND_S)
-    ending = f"finished after {finished_at - output.began:.0f} s, accuracy {accuracy:.4f} on held-out digits"
-    return [*table(recoveries), ending]
+    return [*table(costs), compare(processes.folder), f"finished after {time.monotonic() - output.began:.0f} s"]
 
 
-def fail_worker(processes: Processes, name: str) -> Recovery:
-    """Kill the youngest worker of a node. All workers restart and continue."""
-    victim = processes.workers(name)[-1]
-    processes.wait_for_middle_of_epoch()
-    killed_at = processes.output.demo(f"kill -9 {victim.pid}   (a worker of {name})")
+def crash(processes: Processes) -> None:
+    (victim,) = processes.workers("node-b")
+    processes.output.demo(f"$ kill -9 {victim.pid}   # the worker of node-b")
     victim.kill()
-    return wait_for_recovery(processes, f"a worker of {name} killed", killed_at, 2 * WORKERS)
 
 
-def fail_node(processes: Processes, name: str) -> Recovery:
-    """Kill a node's launcher. Its workers die with it, and the other node continues alone."""
-    orphans = processes.workers(name)
-    processes.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
-    processes.wait_for_middle_of_epoch()
-    processes.output.demo(f"kill -9 {processes.running[name].pid}   (the launcher of {name}: the whole node)")
-    killed_at = processes.kill_node(name)
-    _, alive = psutil.wait_procs(orphans, timeout=NOTICE_BOUND_S)
-    if alive:
-        raise DemoFailed(f"{len(alive)} workers of {name} are still alive after {NOTICE_BOUND_S:.0f} s")
-    return wait_for_recovery(processes, f"{name} killed", killed_at, WORKERS)
+def hang(processes: Processes) -> None:
+    began_at = processes.output.demo("$ touch stuck   # rank 1 now blocks in read_sample()")
+    (processes.folder / "stuck").touch()
+    processes.wait_until("the hang is named", lambda: processes.output.find(r"rank 1 on \S+ hangs", began_at))
 
 
-def wait_for_recovery(processes: Processes, what: str, killed_at: float, world: int) -> Recovery:
-    """Wait until the round is over, ranks are assigned again, and training continues in a world of that size."""
-    noticed = processes.wait_for("a launcher notices", r"round \d+ is over", killed_at, NOTICE_BOUND_S)
-    ranks_at = wait_for_ranks(processes, killed_at)
-    training = wait_for_training(processes, world, killed_at, AGAIN_BOUND_S)
-    broken = int(re.findall(r"round (\d+) is over", noticed.text)[0])
-    resumed = int(re.findall(r"of step (\d+)", training.text)[0])
-    repeated = max(processes.steps(broken)) - resumed
-    limits = processes.output.findall(r"A failure repeats up to (\d+) steps")
-    if repeated > max([REPEATED_MAX, *map(int, limits)]):
-        raise DemoFailed(f"{what}: {repeated} steps were repeated")
-    return Recovery(what, noticed.at - killed_at, ranks_at - killed_at, training.at - killed_at, repeated)
+def lose_node(processes: Processes) -> None:
+    processes.output.demo(f"$ kill -9 {processes.running['node-b'].pid}   # the launcher of node-b: the whole node")
+    processes.kill_node("node-b")
 
 
-def wait_for_ranks(processes: Processes, since: float) -> float:
-    """Return when the first launcher had ranks for its workers."""
-    return processes.wait_for("new ranks", r"round \d+: \d+ nodes?, ranks? ", since, AGAIN_BOUND_S).at
+def meet(processes: Processes, what: str, cause: Callable[[Processes], None], *, workers: int) -> Cost:
+    """Cause an event, and wait until this number of workers has made a new step in a new round."""
+    processes.wait_for_unsaved_steps()
+    processes.output.demo(f"--- {what}")
+    known = len(processes.steps())
+    pid = processes.steps()[known - 1].pid
+    cause(processes)
+
+    def split() -> tuple[Step, list[Step]]:
+        """Return the last step of the old round, and the steps since."""
+        steps = processes.steps()[known - 1 :]
+        return [it for it in steps if it.pid == pid][-1], [it for it in steps if it.pid != pid]
+
+    processes.wait_until("a new step", lambda: any(it.number > split()[0].number for it in split()[1]))
+    last, later = split()
+    repeated = [it for it in later if it.number <= last.number]
+    first_new = later[len(repeated)]
+    if first_new.workers != workers:
+        raise DemoFailed(f"{what}: the job goes on with {first_new.workers} workers in place of {workers}")
+    return Cost(what, workers, len(repeated), first_new.at - last.at)
 
 
-def wait_for_training(processes: Processes, world: int, since: float, bound_s: float, begins: str = RESUMES) -> Line:
-    """Wait until training runs in a world of this size, which the next epoch proves. Return the line `begins`."""
-    line = processes.wait_for(f"training in a world of {world}", begins, since, bound_s)
-    processes.wait_for(f"an epoch in a world of {world}", rf"epoch \d+/.* world of {world}$", line.at, bound_s)
-    return line
+def table(costs: list[Cost]) -> list[str]:
+    lines = [f"{'event':<20}{'nodes after it':>16}{'lost steps':>13}{'lost time':>12}"]
+    return lines + [f"{it.what:<20}{it.workers:>16}{it.steps:>13}{it.seconds:>10.1f} s" for it in costs]
 
 
-def table(recoveries: list[Recovery]) -> list[str]:
-    """Return the lines of the final table."""
-    lines = [f"{'what happened':<26}{'noticed after':>16}{'new ranks after':>18}{'training after':>17}  steps repeated"]
-    for recovery in recoveries:
-        noticed = "" if recovery.noticed_s is None else f"{recovery.noticed_s:.2f} s"
-        times = f"{noticed:>16}{recovery.ranks_s:>16.2f} s{recovery.training_s:>15.2f} s"
-        lines.append(f"{recovery.what:<26}{times}{'' if recovery.repeated is None else recovery.repeated:>16}".rstrip())
-    return lines
+def compare(folder: Path) -> str:
+    """Return a line about the weights of both runs. Raises DemoFailed if they differ."""
+    ours, calm = (load_file(it / "model" / "model.safetensors") for it in (folder, folder / "calm"))
+    gap = max(float(abs(weight - calm[name]).max()) for name, weight in ours.items())
+    if not gap <= ROUNDING:
+        raise DemoFailed(f"a weight differs by {gap:.0e} from that of the run without faults")
+    how = f"no weight differs by more than {gap:.0e}" if gap else "all weights are equal"
+    return f"the same training as without faults: {how}"
 
 
 def shorten_paths(argument: str) -> str:
     """Return paths as users would type them."""
-    return argument.replace(f"{TRAINING.parent.parent}/", "").replace(tempfile.gettempdir() + "/", "")
+    return argument.replace(f"{TRAINING.parent.parent}/", "")
 
 
 def command(name: str) -> str:
     """Return the path of a program in this Python's environment. Raises DemoFailed."""
     path = Path(sys.executable).with_name(name)
     if not path.exists():
-        raise DemoFailed(f"{path} is not installed: run `make demo`, or `pip install -e '.[torch,dev]'`")
+        raise DemoFailed(f"{path} is not installed: run `make demo`, or `pip install -e '.[torch,demo]'`")
     return str(path)
 
 

@@ -7,9 +7,6 @@ even if the number of workers has changed. `make demo` runs this script.
 """
 
 import argparse
-import os
-import time
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -26,9 +23,6 @@ SEED = 1797
 
 parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
 parser.add_argument("--epochs", type=int, default=20, help="epochs (20)")
-parser.add_argument("--step-delay", type=float, default=0.0, metavar="S", help="extra seconds per step (0)")
-parser.add_argument("--stop-file", type=Path, metavar="FILE", help="end early when this file exists")
-parser.add_argument("--step-log", type=Path, metavar="FILE", help="each rank appends its round and its step")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -43,10 +37,7 @@ loader = DataLoader(dataset, batch_size=GLOBAL_BATCH // world, sampler=sampler)
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
 ddp = DistributedDataParallel(model)
-if rank == 0:
-    print(f"world of {world}: ready to train", flush=True)
 
-step = 0
 state = rdzv.State(model=model, optimizer=optimizer)  # line 2
 for epoch in rdzv.epochs(state, range(options.epochs)):  # line 3, for range(options.epochs)
     sampler.set_epoch(epoch)
@@ -54,20 +45,11 @@ for epoch in rdzv.epochs(state, range(options.epochs)):  # line 3, for range(opt
         optimizer.zero_grad()
         nn.functional.cross_entropy(ddp(x), y).backward()
         optimizer.step()
-        step += 1
-        if options.step_log is not None:
-            with options.step_log.open("a") as log:
-                log.write(f"{os.environ.get('RENDEZVOUSD_ROUND', 0)} {step}\n")
-        time.sleep(options.step_delay)
 
     with torch.no_grad():
         accuracy = (model(test_x).argmax(dim=1) == test_y).float().mean().item()
     if rank == 0:
         print(f"epoch {epoch + 1}/{options.epochs}: accuracy {accuracy:.4f}, world of {world}", flush=True)
-    stops = torch.tensor(int(options.stop_file is not None and options.stop_file.exists()))
-    dist.all_reduce(stops)  # all ranks must end after the same epoch
-    if stops.item():
-        break
 
 if rank == 0:
     print(f"accuracy on {len(test_y)} held-out digits: {accuracy:.4f}", flush=True)
