@@ -114,7 +114,12 @@ def _tables(parser: argparse.ArgumentParser) -> Iterator[str]:
         title = str(group.title)
         found = rows.setdefault("" if title in ("options", "positional arguments") else title, [])
         for action in group._group_actions:
-            silent = action.help == argparse.SUPPRESS or set(action.option_strings) & {"-h", "--help", "--version"}
+            silent = action.help == argparse.SUPPRESS or set(action.option_strings) & {
+                "--help",
+                "--help-all",
+                "-h",
+                "--version",
+            }
             if not silent and not isinstance(action, argparse._SubParsersAction):
                 found.append(f"| {_spelling(action)} | {_meaning(action)} |\n")
     for title, lines in rows.items():

@@ -131,10 +131,10 @@ def test_addresses_may_differ_and_words_and_defaults_may_not() -> None:
         assert first_missing(wrong, console) is not None
 
 
-def _options(command: Sequence[str | Path]) -> set[str]:
-    """Return what `command --help` lists."""
-    shown = subprocess.run([*command, "--help"], capture_output=True, text=True, check=True)
-    return _listed(shown.stdout + shown.stderr)
+def _help(command: Sequence[str | Path]) -> str:
+    flag = "--help-all" if command == [BIN / "rdzvrun"] else "--help"
+    shown = subprocess.run([*command, flag], capture_output=True, text=True, check=True)
+    return shown.stdout + shown.stderr
 
 
 def _listed(help_text: str) -> set[str]:
@@ -165,7 +165,7 @@ def test_every_option_that_is_named_exists(monkeypatch: pytest.MonkeyPatch) -> N
     for parser in (get_args_parser(), launch_command_parser(), ctl, *commands.values(), *actions.values()):
         known |= _listed(parser.format_help())
     for command in PROGRAMS:
-        known |= _options(command)
+        known |= _listed(_help(command))
     for page in PAGES:
         named = {option.replace("_", "-") for option in OPTION.findall((ROOT / page).read_text())}
         unknown = {name for name in named if not any(option.startswith(name) for option in known)}  # may be shortened
@@ -208,10 +208,7 @@ def test_users_are_shown_public_modules_only() -> None:
 @pytest.mark.parametrize("text", [*TEXTS, "rdzvrun", "rendezvousd"])
 def test_no_vague_words(text: str) -> None:
     """These words point at a value or a process without its name."""
-    if text.endswith(".md"):
-        words = (ROOT / text).read_text()
-    else:
-        words = subprocess.run([BIN / text, "--help"], capture_output=True, text=True, check=True).stdout
+    words = (ROOT / text).read_text() if text.endswith(".md") else _help([BIN / text])
     assert [found[0] for found in VAGUE.finditer(words)] == []
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
 from rdzv.node.cli import other_launchers
-from rdzv.node.cli.help_texts import DESCRIPTION, EPILOG, SHORT_HELP
+from rdzv.node.cli.help_texts import DESCRIPTION, EPILOG, EXIT_CODES, SHORT_HELP
 from rdzv.node.cli.option_row import Argument
 from rdzv.node.cli.option_table import ARGUMENTS, GROUPS
 from rdzv.node.cli.rdzv_conf import KEYS
@@ -26,6 +26,8 @@ class UsageError(OneLineError):
     """The command line is wrong. The text is one line with the problem, its reason and a remedy."""
 
 
+_HELP = ("-h", "--help", "--help-all")
+_MANUAL = "reference/rdzvrun.md"
 _FLAG = {"action": "store_const", "const": "1"}
 _NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
 
@@ -146,7 +148,7 @@ def _spelled_out(token: str) -> str:
     public scripts use this. So our own options do not count here. Raises UsageError."""
     name, equals, value = token.partition("=")
     options = ARGUMENTS.values()
-    if not name.startswith("--") or name == "--help" or any(name in option.spellings for option in options):
+    if not name.startswith("--") or name in _HELP or any(name in option.spellings for option in options):
         return token
     found = [o for o in options if not o.ours and any(spelling.startswith(name) for spelling in o.spellings)]
     if len(found) > 1:
@@ -156,7 +158,7 @@ def _spelled_out(token: str) -> str:
 
 def _wants_next(token: str) -> bool:
     """Return whether the next token is the value of the option `token`."""
-    if token in ("-h", "--help", "--version"):
+    if token in (*_HELP, "--version"):
         return False
     has_value = "=" in token if token.startswith("--") else len(token) > 2
     return _find(token).value is not None and not has_value
@@ -179,7 +181,7 @@ def _unknown(token: str) -> str:
     close = closest(name.strip("-").replace("_", "-"), (a.name for a in ARGUMENTS.values()))
     if close:
         return f"unknown option {name}: did you mean --{close}?"
-    return f"unknown option {name}: see --help; options of the training script go after the script"
+    return f"unknown option {name}: see --help-all; options of the training script go after the script"
 
 
 def _looks_like_option(token: str) -> bool:
@@ -195,7 +197,7 @@ class _Parser(ArgumentParser):
 
 class _ShortHelp(argparse._HelpAction):  # from this class, shtab knows that no value and no other option follows
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        sys.stdout.write(SHORT_HELP)
+        sys.stdout.write(SHORT_HELP.format(exit_codes=EXIT_CODES, manual=page_path(_MANUAL)))
         parser.exit()
 
 
@@ -209,14 +211,14 @@ def parser() -> argparse.ArgumentParser:
         prog="rdzvrun",
         usage="rdzvrun [options] script.py [arguments of the script]\n       rdzvrun [options] --wrap COMMAND ...",
         description=DESCRIPTION,
-        epilog=EPILOG.format(keys=_keys(), manual=page_path("reference/rdzvrun.md")),
+        epilog=EPILOG.format(keys=_keys(), exit_codes=EXIT_CODES, manual=page_path(_MANUAL)),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,
         add_help=False,
     )
-    parser.add_argument("-h", action=_ShortHelp, help="show the most used options and exit")
-    parser.add_argument("--help", action="help", help="show this help and exit")
+    parser.add_argument("-h", "--help", action=_ShortHelp, help="show the most used options and exit")
+    parser.add_argument("--help-all", action="help", help="show this help and exit")
     parser.add_version()
     for title, arguments in GROUPS.items():
         group = parser.add_argument_group(title)

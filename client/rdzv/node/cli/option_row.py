@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One option of rdzvrun. Its flags, its variable, its line in --help and its completion are derived from this."""
+    """One option of rdzvrun. Its flags, its variable, its line in the help and its completion are derived from this."""
 
     name: str
     value: str | None  # its placeholder in the help; None: a flag

@@ -1,4 +1,4 @@
-"""All options of rdzvrun, in the order of --help and with its text."""
+"""All options of rdzvrun, in the order of --help-all and with its text."""
 
 from __future__ import annotations
 
@@ -51,10 +51,26 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
-            "rescue",
+            "checkpoint-dir",
+            "PATH",
+            "the folder in which --resume-args looks for the script's newest complete checkpoint",
+            as_checkpoint_dir,
+            ours=True,
+        ),
+        Argument(
+            "resume-args",
+            "WORDS",
+            "append these to the script's arguments if --checkpoint-dir has a checkpoint, with its path for {} and its "
+            "folder for {folder}",
+            as_words,
+            ours=True,
+        ),
+        Argument(
+            "rehearse-resume",
             None,
-            "after a failure, resume from an in-memory checkpoint, which is at most about five minutes old; "
-            "your own loop needs rdzv.epochs() and rdzv.batches()",
+            "train to the first checkpoint, kill a worker, restart, and exit with 0 if the script resumes where it was",
+            boolean,
+            variable=False,
             ours=True,
         ),
         Argument(
@@ -119,6 +135,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
     ),
     "rescue": (
+        Argument(
+            "rescue",
+            None,
+            "after a failure, resume from an in-memory checkpoint, which is at most about five minutes old; "
+            "your own loop needs rdzv.epochs() and rdzv.batches()",
+            ours=True,
+        ),
         Argument(
             "rehearse",
             None,
@@ -202,8 +225,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rehearse-after",
             "N",
-            "with --rehearse, train at least this many steps before the rescue (7); with --rehearse-resume, before a "
-            "checkpoint counts (0)",
+            "with --rehearse-resume, only saves from this step on count; with --rehearse, train at least this many "
+            "steps before the rescue (7)",
             whole(2),
             ours=True,
         ),
@@ -298,29 +321,6 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "late-seats",
             None,
             "with --recovery=inprocess, the other nodes keep training until a new worker has reached rdzv.rounds()",
-            ours=True,
-        ),
-        Argument(
-            "checkpoint-dir",
-            "PATH",
-            "the folder in which --resume-args looks for the script's newest complete checkpoint",
-            as_checkpoint_dir,
-            ours=True,
-        ),
-        Argument(
-            "rehearse-resume",
-            None,
-            "train to the first checkpoint, kill a worker, restart, and exit with 0 if the script resumes where it was",
-            boolean,
-            variable=False,
-            ours=True,
-        ),
-        Argument(
-            "resume-args",
-            "WORDS",
-            "append these to the script's arguments if --checkpoint-dir has a checkpoint, with its path for {} and its "
-            "folder for {folder}",
-            as_words,
             ours=True,
         ),
         Argument(

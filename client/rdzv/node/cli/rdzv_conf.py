@@ -76,7 +76,7 @@ class Key:
     name: str
     field: str  # of RdzvConf; empty: `_assemble` combines the value with others
     read: Callable[[str], Any]
-    help: str = ""  # only the most useful keys have a line in --help
+    help: str = ""  # only the most useful keys have a line in --help-all
     sent_as: str = ""  # the field of the protocol's Timeouts
 
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable
@@ -344,7 +345,7 @@ def test_a_bad_endpoint_is_named(flag: str, text: str) -> None:
         (["--nproc_per_nodes", "2"], "did you mean --nproc-per-node?"),
         (["--rdzv", "2"], "--rdzv may be --rdzv-endpoint or --rdzv-id or --rdzv-backend or --rdzv-conf: write it out"),
         (["--preloa=x"], "unknown option --preloa: did you mean --preload?"),
-        (["--settle=3"], "unknown option --settle: see --help"),
+        (["--settle=3"], "unknown option --settle: see --help-all"),
         (["-nnodes=2"], "unknown option -nnodes: did you mean --nnodes?"),
         (["--learning-rate=1"], "options of the training script go after"),
         (["--standalone=1"], "--standalone takes no value"),
@@ -410,30 +411,30 @@ def test_the_completion_script_needs_no_training_script(shell: str, capsys: pyte
 
 
 def test_help_and_version_end_the_program(capsys: pytest.CaptureFixture[str]) -> None:
-    for flag in ("-h", "--help", "--version"):
+    for flag in ("-h", "--help", "--help-all", "--version"):
         with pytest.raises(SystemExit) as caught:
             parse([flag], {})
         assert caught.value.code == 0
         out = capsys.readouterr().out
         assert "rdzvrun" in out
-        assert flag != "--help" or all(f"--{argument.name}" in out for argument in ARGUMENTS.values())
+        assert flag != "--help-all" or all(f"--{argument.name}" in out for argument in ARGUMENTS.values())
 
 
-def test_the_short_help_fits_one_screen_and_has_the_most_used_options(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_short_help_fits_two_screens_and_has_the_most_used_options(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        parse(["-h"], {})
+        parse(["--help"], {})
     out = capsys.readouterr().out
-    assert len(out.splitlines()) < 24  # the prompt needs a line
-    assert max(map(len, out.splitlines())) <= 80
+    assert len(out.splitlines()) < 48  # the prompt needs a line
+    assert max(map(len, out.splitlines()[:-1])) <= 80  # the last line has a path
     listed = re.findall(r"^  (?:-\w, )?--([\w-]+)", out, re.MULTILINE)
     assert listed == [argument.name for argument in GROUPS["most used"]]
-    (example,) = re.findall(r"^  rdzvrun (.+)", out.replace("\\\n", ""), re.MULTILINE)
-    assert read(example.split(), {}).script == "train.py"
+    examples = re.findall(r"^  rdzvrun (.+)", out.replace("\\\n", ""), re.MULTILINE)
+    assert [read(shlex.split(it), {}).script for it in examples] == ["train.py"] * 2
 
 
 def test_the_help_begins_with_examples_that_parse(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        parse(["--help"], {})
+        parse(["--help-all"], {})
     top = "\n".join(capsys.readouterr().out.splitlines()[:24]).replace("\\\n", "")
     examples = [line.split()[1:] for line in top.splitlines() if line.startswith("  rdzvrun ")]
     assert {"--hosts=a,b,c", "--wrap", "--rdzv-endpoint=head"} <= {word for it in examples for word in it}
@@ -447,7 +448,7 @@ def test_the_help_fits_a_terminal_and_has_the_important_options(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     with pytest.raises(SystemExit):
-        parse(["--help"], {})
+        parse(["--help-all"], {})
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines()[:-1])) <= 80  # the last line has a path
     assert all(word in out for word in ("examples:", "exit codes:", "join_timeout", "docs/reference/rdzvrun.md"))
