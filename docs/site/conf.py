@@ -20,7 +20,7 @@ smartquotes = False  # it would join the two dashes of an option
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
     "get-started": (
-        "install quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
+        "install quickstart your-job coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
     ),
     "frameworks": (
         "checkpoints rehearse-a-resume hugging-face-and-lightning other-frameworks wandb-and-tensorboard"
