@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 
+from rdzv.net import probe
 from rdzv.net.endpoints import is_loopback
 from rdzv.node.cli.options import Options
 
@@ -25,8 +26,12 @@ async def without_endpoint(options: Options) -> Options | None:
     [endpoint], name = options.endpoints, os.uname().nodename
     if not is_loopback(endpoint.host) and endpoint.host not in (name, name.partition(".")[0]):
         return None
-    view = await get_daemon(endpoint)  # none if that job has just ended
-    if view is not None and (not view.hosted_by or view.run_id == options.run_id):
+    view = await get_daemon(endpoint)
+    if view is None:  # that job has just ended, or a daemon refuses this node's credentials
+        is_of_other_job = bool(await probe.reach(endpoint, 0, within_s=probe.REACH_AGAIN_S))
+    else:
+        is_of_other_job = bool(view.hosted_by) and view.run_id != options.run_id
+    if not is_of_other_job:
         return None
     note = f"another job has {endpoint}, so this one runs as with --standalone"
     return replace(options, endpoints=(), is_master_addr=False, maybe_etcd=None, warnings=(note,))
