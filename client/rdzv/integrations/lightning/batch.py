@@ -143,11 +143,11 @@ class FitBatch:
         """Move a resumed trainer to its position in the epoch. Return whether it repeats the first batches of a step.
         Raises WorldSizeError."""
         trainer, before, now = self._trainer, self._before, self._batch
-        is_rewound = False
+        is_rewound, is_replayed = False, self._saved.get("is_begun", False)  # a rescue has chosen its own place
         if before is not None and now is not None and trainer.global_step:
             if self._was_early:
                 self._keep(before, now, None)
-            if isinstance(getattr(trainer.train_dataloader, "batch_sampler", None), Batches):
+            if isinstance(getattr(trainer.train_dataloader, "batch_sampler", None), Batches) and not is_replayed:
                 is_rewound = _rewind_to_step(trainer, before.accumulated)
             if before.size == now.size and before.accumulated != now.accumulated:
                 _scale_position(trainer, before.accumulated, now.accumulated)
@@ -156,7 +156,7 @@ class FitBatch:
         elif now is not None and trainer.global_step and trainer.ckpt_path and trainer.is_global_zero:
             # Lightning stores neither the number of workers nor the batch, so a change cannot be detected.
             log.warning("%s", describe_unknown(trainer.ckpt_path, now))
-        skip_trained(trainer, self._saved | {"is_begun": is_rewound})
+        skip_trained(trainer, self._saved | {"is_begun": is_rewound or is_replayed})
         self._saved, self._before = {}, None
         return is_rewound
 
