@@ -61,6 +61,10 @@ def _run(options: Any) -> int:
     except CtlError as failure:
         if failure.code is ExitCode.UNREACHABLE and not options.has_endpoint and recorded.read(count=1):
             raise CtlError(failure.code, f"{failure.text} `rdzvctl jobs --all` lists your ended jobs.") from None
+        name = getattr(options, "job", None) if options.command in finding.OF_RECORDS else None
+        if failure.code is ExitCode.UNREACHABLE and name and recorded.read(name):
+            hint = "Without an endpoint, this command reads the record that a job of this name has left on this host."
+            raise CtlError(failure.code, f"{failure.text} {hint}") from None
         raise
     finally:
         if client.missing_state and options.command in OF_THE_PAST:

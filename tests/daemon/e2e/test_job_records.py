@@ -58,6 +58,13 @@ def test_the_last_line_has_the_command_that_explains_a_failed_job(jobs, rdzvctl,
     assert [path.stat().st_mode & 0o777 for path in (folder, *folder.iterdir())] == [0o700, 0o600]
 
 
+def test_an_endpoint_without_a_daemon_points_to_the_record(jobs, rdzvctl, capsys):
+    assert jobs.run("a", "--standalone", "--rdzv-id=night", *FAILS).ends() == 3
+    for name in ("night", "other"):
+        assert rdzvctl("why", name, f"--endpoint=127.0.0.1:{free_port()}") == ""
+        assert ("Without an endpoint, this command reads the record" in capsys.readouterr().err) == (name == "night")
+
+
 def test_a_live_job_is_listed_beside_the_records_and_a_killed_one_has_no_result(jobs, rdzvctl):
     def listed():
         return [(job["id"], job["state"], job["script"]) for job in json.loads(rdzvctl("jobs", "-a", "-o", "json"))]
