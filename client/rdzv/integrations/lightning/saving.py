@@ -232,14 +232,16 @@ class _Saves:
     def _write(self, staged: Path, place: str, passing: str) -> None:
         trainer, key = self._trainer, self._callback.state_key
         # A rehearsal tries the script's own resume, so this checkpoint must lose what the script's would.
-        if worker.REHEARSAL in os.environ and self._callback not in trainer.callbacks and _loses_its_place(trainer):
-            trainer.save_checkpoint(staged, weights_only=False)
-            return
-        if place == AFTER_BATCH:
+        is_stock = (
+            worker.REHEARSAL in os.environ and self._callback not in trainer.callbacks and _loses_its_place(trainer)
+        )
+        if place == AFTER_BATCH and not is_stock:
             count_begun_epoch(trainer.fit_loop)
 
         def dump(stock: Callable[[], Any]) -> Any:
             checkpoint = stock()
+            if is_stock:
+                return checkpoint
             state = checkpoint["callbacks"].get(key) or self._callback.record()  # it has not joined the trainer
             seed = {} if self._seed is None or "seed" in state else {"seed": self._seed}
             if "batch" not in state:
