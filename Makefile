@@ -25,7 +25,7 @@ $(BIN)/pip:
 
 $(VENV)/.installed-demo: pyproject.toml constraints.txt | $(BIN)/pip
 	@echo "Installing rendezvousd, torch and Transformers in $(VENV). The first time, this takes a few minutes."
-	$(INSTALL) '$(TORCH)' --editable '.[torch,demo]'
+	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo]'
 	@touch $@
 
 $(VENV)/.installed: pyproject.toml constraints.txt rendezvousd/common/releases.py | $(BIN)/pip

@@ -29,13 +29,15 @@ from safetensors.numpy import load_file
 
 TRAINING = Path(__file__).resolve().with_name("digits_trainer.py")
 HANG_S = 8
-STEPS_BEFORE_FAULT = 7  # after a checkpoint; the script saves every 20 steps
+SAVE_STEPS = 20  # as in the script
+STEPS_BEFORE_FAULT = 7  # after a checkpoint
 ROUNDING = 1e-3  # the largest difference of a weight that another order of the sums explains
 
 START_BOUND_S = 180.0  # to import torch and Transformers on a busy machine
 NOTICE_BOUND_S = 60.0
 
-COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33", "node-c": "32", "calm": "34"}
+ON_ONE_MACHINE = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
+COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33", "node-c": "32", "no-faults": "34"}
 
 
 class DemoFailed(Exception):
@@ -89,7 +91,7 @@ class Output:
             return [line.text for line in self._lines if line.source == source][-count:]
 
     def _print(self, at: float, source: str, text: str) -> None:
-        name = f"{source:<6}"
+        name = f"{source:<9}"
         if self._coloured:
             name = f"\033[{COLOURS[source]}m{name}\033[0m"
         print(f"{at - self.began:6.1f} s  {name} | {text}", flush=True)
@@ -136,11 +138,11 @@ class Processes:
         ]
         self._start(name, [command("rdzvrun"), *options, str(TRAINING)])
 
-    def start_calm_run(self) -> None:
+    def start_without_faults(self) -> None:
         """Start the same training without faults, in its own folder."""
-        (folder := self.folder / "calm").mkdir()
+        (folder := self.folder / "no-faults").mkdir()
         (folder / "hurry").touch()
-        self._start("calm", [command("rdzvrun"), "--standalone", "--nproc-per-node=2", str(TRAINING)], folder)
+        self._start("no-faults", [command("rdzvrun"), "--standalone", "--nproc-per-node=2", str(TRAINING)], folder)
 
     def steps(self) -> list[Step]:
         """Return all that the job has made, also repeated ones."""
@@ -151,7 +153,9 @@ class Processes:
     def wait_for_unsaved_steps(self) -> None:
         """Wait until a fault would lose some steps."""
         known = len(self.steps())
-        self.wait_until("steps", lambda: any(it.number % 20 == STEPS_BEFORE_FAULT for it in self.steps()[known:]))
+        self.wait_until(
+            "steps", lambda: any(it.number % SAVE_STEPS == STEPS_BEFORE_FAULT for it in self.steps()[known:])
+        )
 
     def workers(self, name: str) -> list[psutil.Process]:
         """Return the node's training processes, oldest first."""
@@ -191,7 +195,7 @@ class Processes:
 
     def wait_for_zygotes(self) -> None:
         """Wait until both nodes have preloaded what the script imports. A fault before that costs these imports."""
-        self.output.demo("waiting until the nodes have learned the script's imports; the training goes on")
+        self.output.demo("the nodes train, and preload the script's imports for their restarts")
 
         def have_learned() -> bool:
             return [node["learning"] for node in json.loads(self.startup("-o", "json"))] == ["learned"] * 2
@@ -240,8 +244,7 @@ class Processes:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,  # Ctrl-C is for the demo, which stops the others
-            # Other processes cannot join, and the nodes share the cores of this machine.
-            env={**os.environ, "RENDEZVOUSD_TOKEN": self.token, "OMP_NUM_THREADS": "1"},
+            env={**os.environ, "RENDEZVOUSD_TOKEN": self.token, **ON_ONE_MACHINE},  # other processes cannot join
         )
         self.running[name] = process
         threading.Thread(target=self._listen, args=(name, process), daemon=True).start()
@@ -250,7 +253,7 @@ class Processes:
         assert process.stdout is not None
         for line in process.stdout:
             if line.strip():
-                self.output.log(name, line.decode(errors="replace"))
+                self.output.log(name, line.decode(errors="replace").removeprefix(f"[{name}] "))
 
     def _listens(self) -> bool:
         with socket.socket() as knock:
@@ -274,7 +277,7 @@ def run_steps(processes: Processes) -> list[str]:
     processes.start_daemon()
     processes.start_node("node-a")
     processes.start_node("node-b")
-    processes.wait_until("the first checkpoint", lambda: len(processes.steps()) > 20)
+    processes.wait_until("the first steps", lambda: len(processes.steps()) > SAVE_STEPS)
     processes.wait_for_zygotes()
     costs = [
         meet(processes, "a worker crashes", crash, workers=2),
@@ -287,16 +290,19 @@ def run_steps(processes: Processes) -> list[str]:
     for name in ("node-a", "node-c"):
         processes.wait_for_end(name, START_BOUND_S)
     output.demo("the same training without faults, for comparison")
-    processes.start_calm_run()
-    processes.wait_for_end("calm", START_BOUND_S)
+    processes.start_without_faults()
+    processes.wait_for_end("no-faults", START_BOUND_S)
     processes.running["daemon"].terminate()
     processes.wait_for_end("daemon", NOTICE_BOUND_S)
     return [*table(costs), compare(processes.folder), f"finished after {time.monotonic() - output.began:.0f} s"]
 
 
 def crash(processes: Processes) -> None:
-    (victim,) = processes.workers("node-b")
-    processes.output.demo(f"$ kill -9 {victim.pid}   # the worker of node-b")
+    """Kill rank 0. A node whose workers fail twice in a row sits out, and rank 1 hangs next."""
+    first = processes.output.find(r"round \d+: 2 nodes, rank 0 ", 0.0)
+    assert first is not None
+    (victim,) = processes.workers(first.source)
+    processes.output.demo(f"$ kill -9 {victim.pid}   # the worker of {first.source}")
     victim.kill()
 
 
@@ -340,8 +346,8 @@ def table(costs: list[Cost]) -> list[str]:
 
 def compare(folder: Path) -> str:
     """Return a line about the weights of both runs. Raises DemoFailed if they differ."""
-    ours, calm = (load_file(it / "model" / "model.safetensors") for it in (folder, folder / "calm"))
-    gap = max(float(abs(weight - calm[name]).max()) for name, weight in ours.items())
+    ours, plain = (load_file(it / "model" / "model.safetensors") for it in (folder, folder / "no-faults"))
+    gap = max(float(abs(weight - plain[name]).max()) for name, weight in ours.items())
     if not gap <= ROUNDING:
         raise DemoFailed(f"a weight differs by {gap:.0e} from that of the run without faults")
     how = f"no weight differs by more than {gap:.0e}" if gap else "all weights are equal"

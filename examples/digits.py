@@ -3,10 +3,12 @@
     rdzvrun --rescue --nproc-per-node=2 --max-restarts=3 examples/digits.py
 
 Four lines differ from a plain loop, and each has a comment. With them, the job continues at its batch after a failure,
-even if the number of workers has changed. `make demo` runs this script.
+even if the number of workers has changed.
 """
 
 import argparse
+import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -23,6 +25,8 @@ SEED = 1797
 
 parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
 parser.add_argument("--epochs", type=int, default=20, help="epochs (20)")
+parser.add_argument("--step-delay", type=float, default=0.0, metavar="S", help="extra seconds per step (0)")
+parser.add_argument("--stop-file", type=Path, metavar="FILE", help="end early when this file exists")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -37,6 +41,8 @@ loader = DataLoader(dataset, batch_size=GLOBAL_BATCH // world, sampler=sampler)
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
 ddp = DistributedDataParallel(model)
+if rank == 0:
+    print(f"world of {world}: ready to train", flush=True)
 
 state = rdzv.State(model=model, optimizer=optimizer)  # line 2
 for epoch in rdzv.epochs(state, range(options.epochs)):  # line 3, for range(options.epochs)
@@ -45,11 +51,16 @@ for epoch in rdzv.epochs(state, range(options.epochs)):  # line 3, for range(opt
         optimizer.zero_grad()
         nn.functional.cross_entropy(ddp(x), y).backward()
         optimizer.step()
+        time.sleep(options.step_delay)
 
     with torch.no_grad():
         accuracy = (model(test_x).argmax(dim=1) == test_y).float().mean().item()
     if rank == 0:
         print(f"epoch {epoch + 1}/{options.epochs}: accuracy {accuracy:.4f}, world of {world}", flush=True)
+    stops = torch.tensor(int(options.stop_file is not None and options.stop_file.exists()))
+    dist.all_reduce(stops)  # all ranks must end after the same epoch
+    if stops.item():
+        break
 
 if rank == 0:
     print(f"accuracy on {len(test_y)} held-out digits: {accuracy:.4f}", flush=True)

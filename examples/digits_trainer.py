@@ -1,4 +1,4 @@
-"""Learn handwritten digits with the Trainer of Transformers. The script knows nothing of rendezvousd.
+"""Learn handwritten digits with the Trainer of Transformers. The script does not import `rdzv`.
 
     rdzvrun --max-restarts=3 --checkpoint-dir=out --resume-args='--resume {}' examples/digits_trainer.py
 
@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from transformers import Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
 
 TRAINED = 1408  # of the 1,797 digits
 SAMPLE_S = 0.01
@@ -68,13 +68,13 @@ arguments = TrainingArguments(
     learning_rate=1e-2,
     save_steps=20,
     save_total_limit=2,
-    logging_steps=60,
     disable_tqdm=True,
     report_to=[],
     ddp_find_unused_parameters=False,
     use_cpu=True,
 )
 trainer = Trainer(model=model, args=arguments, train_dataset=Digits(), callbacks=[StepLog()])
+trainer.remove_callback(PrinterCallback)  # its mean losses begin again at each resume
 trainer.train(resume_from_checkpoint=options.resume)
 trainer.save_model("model")
 if trainer.is_world_process_zero():

@@ -20,7 +20,7 @@ most used:
   --nproc-per-node N     workers on this node; auto: one for each GPU (1)
   --max-restarts N       worker failures that the whole job survives (0)
   --hosts HOST,...       start all nodes from here, through ssh
-  --hang-timeout SECONDS restart the job after this long without a step
+  --hang-timeout SECONDS restart the job after this long without progress
   --checkpoint-dir DIR   the folder into which the script saves
   --resume-args WORDS    added to the script's arguments if that folder has a
                          checkpoint, with its path in place of {{}}
@@ -43,7 +43,7 @@ exit codes:
   2  an option or the script is wrong
  91  the infrastructure failed: run the job again
  92  do not run the job again
- 93  the node was drained: run it again
+ 93  the node was drained or stopped: run it again to continue
  94  gradients were not finite, also in a retry: do not run it again
  Otherwise, the code of the worker that failed first, or 128 + n for signal n."""
 

@@ -27,11 +27,9 @@ async def without_endpoint(options: Options) -> Options | None:
     if not is_loopback(endpoint.host) and endpoint.host not in (name, name.partition(".")[0]):
         return None
     view = await get_daemon(endpoint)
-    if view is None:  # that job has just ended, or a daemon refuses this node's credentials
-        is_of_other_job = bool(await probe.reach(endpoint, 0, within_s=probe.REACH_AGAIN_S))
-    else:
-        is_of_other_job = bool(view.hosted_by) and view.run_id != options.run_id
-    if not is_of_other_job:
+    # Without a view, that job has just ended, or else a daemon refuses this node's credentials.
+    has_ended = view is None and await probe.reach(endpoint, 0, within_s=probe.REACH_AGAIN_S) != ""
+    if not has_ended and (view is None or not view.hosted_by or view.run_id == options.run_id):
         return None
-    note = f"another job has {endpoint}, so this one runs as with --standalone"
+    note = f"another job {'had' if has_ended else 'has'} {endpoint}, so this one runs as with --standalone"
     return replace(options, endpoints=(), is_master_addr=False, maybe_etcd=None, warnings=(note,))
