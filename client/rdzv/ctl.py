@@ -56,17 +56,18 @@ def _run(options: Any) -> int:
     if (client := finding.find_record(options)) is None:
         found = finding.find(options)
         client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")
+    code = ExitCode.DONE
     try:
-        return command(client, options, Printer(options.format)) or ExitCode.DONE
+        return (code := command(client, options, Printer(options.format)) or ExitCode.DONE)
     except CtlError as failure:
         if failure.code is ExitCode.UNREACHABLE and not options.has_endpoint and recorded.read(count=1):
             raise CtlError(failure.code, f"{failure.text} `rdzvctl jobs --all` lists your ended jobs.") from None
-        name = getattr(options, "job", None) if options.command in finding.OF_RECORDS else None
-        if failure.code is ExitCode.UNREACHABLE and name and recorded.read(name):
-            hint = "Without an endpoint, this command reads the record that a job of this name has left on this host."
-            raise CtlError(failure.code, f"{failure.text} {hint}") from None
+        code = failure.code
         raise
     finally:
+        name = options.job if options.has_endpoint and options.command in finding.OF_RECORDS else None
+        if code is ExitCode.UNREACHABLE and name and recorded.read(name):
+            sys.stderr.write("rdzvctl: a job of this name has left a record here; to read it, give no endpoint\n")
         if client.missing_state and options.command in OF_THE_PAST:
             sys.stderr.write(f"rdzvctl: warning: {paragraph(client.missing_state)}\n")
         client.close()

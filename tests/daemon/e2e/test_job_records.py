@@ -61,8 +61,8 @@ def test_the_last_line_has_the_command_that_explains_a_failed_job(jobs, rdzvctl,
 def test_an_endpoint_without_a_daemon_points_to_the_record(jobs, rdzvctl, capsys):
     assert jobs.run("a", "--standalone", "--rdzv-id=night", *FAILS).ends() == 3
     for name in ("night", "other"):
-        assert rdzvctl("why", name, f"--endpoint=127.0.0.1:{free_port()}") == ""
-        assert ("Without an endpoint, this command reads the record" in capsys.readouterr().err) == (name == "night")
+        assert "No daemon answers" in rdzvctl("why", name, f"--endpoint=127.0.0.1:{free_port()}")
+        assert ("to read it, give no endpoint" in capsys.readouterr().err) == (name == "night")
 
 
 def test_a_live_job_is_listed_beside_the_records_and_a_killed_one_has_no_result(jobs, rdzvctl):
