@@ -37,19 +37,19 @@ def test_all_workers_stop_at_the_same_step_whatever_dies() -> None:
 
 MUTATIONS: dict[str, Mutation] = {
     "the launcher does not wait until memory is the same for all": (
-        Pages.promise,
+        Pages.close_gate,
         "await asyncio.sleep(SETTLE_S)",
         "pass",
     ),
     "a worker may have passed the gate": (
-        Pages.promise,
-        "if all(words[Word.CALL] < gate or words[Word.WAITS_AT] == gate for words in live.values()):",
+        Pages.close_gate,
+        "if all(words[call] < number or words[waits_at] == number for words in live):",
         "if True:",
     ),
     "a margin in place of a gate": (
-        Pages.promise,
-        "gate = max((words[Word.CALL] for words in live.values()), default=0) + 1 + margin",
-        "return max((words[Word.CALL] for words in live.values()), default=0) + 5, None",
+        Pages.close_gate,
+        "number = max((words[call] for words in live), default=0) + 1 + margin",
+        "return max((words[call] for words in live), default=0) + 5",
     ),
     "a worker looks at the gate before it says where it is": (
         stopping.should_stop,

@@ -91,7 +91,7 @@ class Pages(pages.Pages):
         super().__init__()
         self._pages = [SimpleNamespace(words=view) for view in views]  # type: ignore[misc]
         space = {**vars(pages), "asyncio": SimpleNamespace(sleep=sleep)}
-        self.promise = types.MethodType(with_globals(pages.Pages.promise, space), self)  # type: ignore[method-assign]
+        self.close_gate = types.MethodType(with_globals(pages.Pages.close_gate, space), self)
 
     async def wants_sigterm(self) -> bool:
         """These scripts have no handler of their own."""
