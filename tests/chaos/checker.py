@@ -37,6 +37,7 @@ KILLING = (
 _FORMED = re.compile(
     r"round (\d+): (\d+) nodes?, ranks? (\d+)(?:-(\d+))?(?: of (\d+), master ([^\s,]+))?(?:, restart (\d+)/\d+)?$"
 )
+_SUCCEEDED = re.compile(r"job succeeded(; the job has trained on [\w ,]+)?")  # a resized job names its sizes
 _ENDED = re.compile(r"job (succeeded|failed|closed)|left the job|removed from the job|no daemon at|the daemon refused")
 
 
@@ -400,7 +401,7 @@ def the_end_is_the_same_for_all(history: ChaosHistory) -> Iterator[str]:
             yield f"launcher {who} ended with {event['code']} in the midst of the training: {last[who]}"
             continue
         codes[event["node"]] = event["code"]
-        if (event["code"], last[who]) != (0, ["job succeeded"]):
+        if event["code"] or not _SUCCEEDED.fullmatch("\n".join(last[who])):
             yield f"launcher {who} ended with {event['code']} and printed {last[who]}"
     nodes = history.all("game")[0]["nodes"]
     if missing := sorted(set(nodes) - set(codes)):
