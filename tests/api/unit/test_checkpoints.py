@@ -122,6 +122,14 @@ def test_lightning_has_the_step_in_the_file(tmp_path):
     assert latest(tmp_path) == "sharded.ckpt"
 
 
+@pytest.mark.parametrize(("key", "found"), [("optim", "step-5.ckpt"), ("optimizer_0", None)])
+def test_shards_in_a_folder_with_the_suffix_of_lightning(tmp_path, key, found):
+    import torch.distributed.checkpoint as dcp
+
+    dcp.save({"model": torch.ones(3), key: {"param_groups": [{"lr": 1}]}}, checkpoint_id=tmp_path / "step-5.ckpt")
+    assert latest(tmp_path) == found
+
+
 def test_old_metadata_does_not_vouch_for_a_new_shard(tmp_path):
     sharded(tmp_path / "step-1")
     os.truncate(sharded(tmp_path / "step-2") / "__0_0.distcp", 100)

@@ -118,7 +118,18 @@ def last_file(path: Path) -> Path:
     for pattern in layout.last_files:
         if found := [file for file in path.glob(pattern) if file.is_file()]:
             return max(found, key=lambda file: file.stat().st_mtime_ns)
+    if _is_plainly_sharded(path):
+        return path / ".metadata"
     raise Incomplete(f"it has no {layout.last_files[0]}")
+
+
+def _is_plainly_sharded(folder: Path) -> bool:
+    """Return whether a script has saved a state with torch.distributed.checkpoint under a name like Lightning's, which
+    has its own key for the optimizer, and writes a further file last."""
+    if folder.suffix != ".ckpt" or not (folder / ".metadata").is_file() or _has(folder.parent, "*.ckpt/meta.pt"):
+        return False
+    keys = (folder / ".metadata").read_bytes()
+    return b"param_groups" in keys and b"optimizer_0" not in keys
 
 
 def read_content(path: Path) -> Content:
