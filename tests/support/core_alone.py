@@ -1,4 +1,4 @@
-"""The core works without `--rescue`, in-process recovery and the self-test: `.ci/run core`.
+"""The core works without `--rescue`, the rehearsals, in-process recovery and the self-test: `.ci/run core`.
 
 The smoke cases of the core run in a copy without those parts. The copy has its own environment, which takes the other
 packages from the usual one. So no process can import the checkout, whatever its variables are.
@@ -17,7 +17,7 @@ from tests.support.installed import Environment, run
 from tests.support.paths import ROOT
 
 DIRECTORY = ROOT / "build" / "core"
-OPTIONAL = tuple(f"client/rdzv/{name}" for name in ("rescue/", "inprocess/", "state/", "declared.py"))
+OPTIONAL = tuple(f"client/rdzv/{name}" for name in ("rescue/", "rehearsal/", "inprocess/", "state/", "declared.py"))
 PARTS = ("daemon", "node", "api")
 IMPORT_ALL = """
 import importlib, importlib.util, sys
