@@ -132,6 +132,7 @@ def _run(case: Case, launcher: str, top: Path, mark: str, outputs: list[Stdout])
         pids = [int(pid) for path in notes.glob("lose-*") for pid in _lines(path)]
         if not has_lost and len(pids) == case.workers:
             has_lost = True
+            time.sleep(0.5)  # a launcher that is killed loses the lines that it has not passed on yet
             started[1].send_signal(case.lost_by)
             for pid in pids if case.lost_by == signal.SIGKILL else ():  # the whole host dies
                 with contextlib.suppress(ProcessLookupError):
