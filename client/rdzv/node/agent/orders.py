@@ -73,6 +73,7 @@ class Stop(Struct, frozen=True, kw_only=True):
     given_up: frozenset[int] = frozenset()
     save_s: float = 0.0  # the signal waits this long at most for a worker that saves, and no grace lasts beyond that
     after_s: float = 0.0  # the stop begins this much later; see ECHO_S in membership/drains.py
+    own_end_s: float = 0.0  # the workers first have this long to end by themselves
 
 
 class SignalWorkers(Struct, frozen=True, kw_only=True):

@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
     from rdzv.node.launcher.workers import Workers
 
+OWN_END_POLL_S = 0.02
+
 
 class _Finished(Exception):
     """Cancels all tasks of the node."""
@@ -415,6 +417,7 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
+            await self._await_own_end(order.own_end_s)
             if self._options.service:
                 await self._parts.service.end_round(order.round_uid, self._parts.logs.last_lines())
             if not self._is_urgent and order.round_uid != self._agent.inprocess.set_up.uid:
@@ -437,6 +440,13 @@ class Launcher(NodeDriver):
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
             self._apply(self._parts.workers.rescues.with_snapshots(gone))
+
+    async def _await_own_end(self, within_s: float) -> None:
+        until = self._loop.time() + within_s
+        while self._loop.time() < until and self._parts.supervisor.pids():
+            if self._is_urgent or self._agent.leaving is not None:
+                return
+            await asyncio.sleep(OWN_END_POLL_S)
 
     def _spares_background(self, order: orders.Stop) -> bool:
         """Return whether this stop leaves the background alone, and note that."""

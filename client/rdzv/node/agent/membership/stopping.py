@@ -8,9 +8,11 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.membership import workers
 from rdzv.node.agent.membership.state import Decided, M, Member
-from rdzv.node.agent.model import WorkerGroup
+from rdzv.node.agent.model import Ended, WorkerGroup
 from rdzv.node.agent.orders import Stop
 from rendezvousd.common.model import WorkerGroupPhase
+
+OWN_END_S = 3.0
 
 
 def may_run(node: Member, group: WorkerGroup) -> bool:
@@ -38,6 +40,16 @@ def begin(
         next_round=group.phase is not WorkerGroupPhase.SUCCEEDED and not node.leaving_for_good,
         save_s=save_s,
         given_up=given_up,
+        own_end_s=OWN_END_S if _fails_by_itself(node, group) else 0.0,
     )
     group = replace(group.moved(dict.fromkeys(workers.LIVE, WorkerGroupPhase.STOPPING)), stop_at=now)
     return replace(node, worker_group=group), [stop]
+
+
+def _fails_by_itself(node: Member, group: WorkerGroup) -> bool:
+    """Return whether another node has ended a job without fault tolerance. torchrun sends no signal then, so the
+    workers get the error of their collective, and run their `finally` and `atexit`."""
+    status, desired = node.final_status, node.desired_state
+    cause = status.cause if isinstance(status, Ended) else desired and desired.cause
+    is_of_node = cause is not None and bool(cause.node_uid)
+    return node.config.ends_with_loss and node.leaving is None and group.phase in workers.LIVE and is_of_node

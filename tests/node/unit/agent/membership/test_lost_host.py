@@ -1,13 +1,14 @@
-"""A node of a job without fault tolerance whose daemon has gone with another member (No tolerance)."""
+"""A node of a job without fault tolerance that has lost another member, or its daemon with it (No tolerance)."""
 
 import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import DaemonAway, TimePassed, WorkersStarted
-from rdzv.node.agent.model import JobWork
-from rdzv.node.agent.orders import Exit
+from rdzv.node.agent.model import Cause, Ended, JobWork
+from rdzv.node.agent.orders import Exit, Stop
 from rendezvousd.common.decisions import Decisions, Steered
 from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.model import Outcome
 from tests.node.unit.agent.agent_node import LEASE_S, AgentSim, none, only
 
 pytestmark = pytest.mark.smoke
@@ -48,3 +49,13 @@ STEERED = JobWork(decisions=Decisions(number=1, steered=Steered(min_nodes=2, max
 @pytest.mark.parametrize("job", [{"ends_with_loss": False}, {"host_seat": 0}, {"work": STEERED}])
 def test_other_jobs_wait_for_the_daemon(job):
     assert none(after_failure(without_daemon(**job), 10 * LEASE_S), Exit)
+
+
+@pytest.mark.parametrize(("ends_with_loss", "by_node", "seconds"), [(True, "b", 3), (False, "b", 0), (True, "", 0)])
+def test_workers_may_fail_by_themselves_after_the_loss_of_a_peer(ends_with_loss, by_node, seconds):
+    node = AgentSim(slots=1, ends_with_loss=ends_with_loss)
+    node.opened()
+    node.seat(1)
+    node.receive(WorkersStarted(round_uid="r1"))
+    ended = Ended(outcome=Outcome.FAILED, exit_code=RUN_AGAIN, cause=Cause(kind="", node_uid=by_node))
+    assert only(node.desired_state(ended, watermark=1), Stop).own_end_s == seconds
