@@ -1,6 +1,7 @@
 """Run a case under one launcher, and observe it. Both launchers are forks of a process that has made their imports."""
 
 import contextlib
+import importlib
 import os
 import pty
 import signal
@@ -51,6 +52,9 @@ def _main(launcher: str, words: list[str], folder: Path, stdout: str) -> None:
     if launcher == "torchrun":
         sys.modules["torch.distributed.run"].main()
         return
+    # The server has noted this for the workers if it runs in the background of a shell.
+    spawner = importlib.import_module("rdzv.node.processes.spawner_process")
+    spawner._IGNORED_AT_START = [it for it in spawner._IGNORED_AT_START if it != signal.SIGINT]
     sys.path[:0] = os.environ["PYTHONPATH"].split(os.pathsep)
     proc_title.show([os.fsencode(word) for word in (sys.executable, *sys.argv)], dict(os.environb))
     sys.exit(forked_launcher.run.main())

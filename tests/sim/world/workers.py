@@ -97,7 +97,9 @@ class Supervisor:
         )
         self.on_fact(fact)
 
-    async def stop(self, *, signal: int, grace_s: float, keep: Collection[int] = (), **_: object) -> int:
+    async def stop(
+        self, *, signal: int = signals.SIGTERM, grace_s: float, keep: Collection[int] = (), **_: object
+    ) -> int:
         node = self._node
         stopped = [worker for worker in node.living() if worker.local_rank not in keep]
         for worker in stopped:
