@@ -49,7 +49,7 @@ def begin(
 def _fails_by_itself(node: Member, group: WorkerGroup) -> bool:
     """Return whether another node has ended a job without fault tolerance. torchrun sends no signal then, so the
     workers get the error of their collective, and run their `finally` and `atexit`."""
-    status, desired = node.final_status, node.desired_state
-    cause = status.cause if isinstance(status, Ended) else desired and desired.cause
+    latest = node.final_status if isinstance(node.final_status, Ended) else node.desired_state
+    cause = None if latest is None else latest.cause
     is_of_node = cause is not None and bool(cause.node_uid)
     return node.config.ends_with_loss and node.leaving is None and group.phase in workers.LIVE and is_of_node
