@@ -417,7 +417,6 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
-            await self._await_own_end(order.own_end_s)
             if self._options.service:
                 await self._parts.service.end_round(order.round_uid, self._parts.logs.last_lines())
             if not self._is_urgent and order.round_uid != self._agent.inprocess.set_up.uid:
@@ -426,6 +425,7 @@ class Launcher(NodeDriver):
                 self._parts.workers.survivors.give_up(order.given_up)
                 for local_rank in sorted(order.given_up):
                     self._parts.supervisor.signal(signal.SIGKILL, local_rank)
+            await self._await_own_end(order.own_end_s)
             spared = order.survivors | order.given_up
             waited_s = await self._parts.saves.finish(order.save_s, spared, lambda: self._is_urgent)
             grace_s = max(0.0, min(order.grace_s, order.save_s - waited_s)) if waited_s else order.grace_s
