@@ -18,6 +18,7 @@ a file of `state.save()`      its key `rdzv.State`
 a rescue or a snapshot        a key in each file; in a bucket, `version` in the manifest of each shard
 .rdzv-runs, rdzv_batch.json   `version` in each file
 .NAME.rdzv-saves              the same
+rdzv_size.json                the same
 our part of a trainer's save  none, because its keys are only added. It is `rdzv` in Trainer's `stateful_callbacks`, and
                               `RendezvousCallback` in Lightning's `callbacks`; see rdzv.integrations.training
 rdzv_requested, rdzv_kept     none. Their names count, and the first one must have the real path of its folder

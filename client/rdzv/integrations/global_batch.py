@@ -155,6 +155,14 @@ def describe_unknown(checkpoint: object, now: Batch) -> str:
     )
 
 
+def describe_stock_resume(checkpoint: object, change: str) -> str:
+    """Return a warning about a checkpoint of Lightning from within an epoch, whose batch has changed."""
+    return (
+        f"rdzv: {checkpoint} was saved within an epoch, and {change}. Lightning keeps its count of batches, so the "
+        "rest of this epoch skips or repeats samples"
+    )
+
+
 def describe(before: Batch, now: Batch) -> str:
     """Return a line about the change. Empty: there is none to report."""
     if before.size != now.size:

@@ -10,16 +10,14 @@ Loops on Accelerate and torchtitan cannot continue at another size, so their job
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.integrations import keeper
+from rdzv.integrations import accelerate_loop, keeper
 from rdzv.page.counting import import_for_hook
-from rdzv.page.layout import Word
 
 _trainers: list[str] = []  # the frameworks of the calls that run
 
@@ -41,18 +39,9 @@ def _follow(framework: str, is_elastic: bool, stock: Callable[..., Any], /, *arg
 
 
 def _prepare(is_elastic: bool, stock: Callable[..., Any], accelerator: Any, /, *args: Any, **named: Any) -> Any:
-    """Stands for `Accelerator.prepare`. A loop that saves within an epoch finds its place by its number of batches."""
-    state: Any = getattr(accelerator, "gradient_state", None)
-    keeps_batch = getattr(accelerator, "split_batches", False) or keeper.read(Word.HAS_QUOTIENT)
-
-    def is_within_epoch() -> bool:
-        if "rdzv.api.samples.sampler" in sys.modules:
-            return False
-        return any(not getattr(loader, "end_of_dataloader", True) for loader in state.dataloader_references)
-
-    if state is not None and not keeps_batch and not _trainers:
-        why = "its loop on Accelerate saves within an epoch, and would resume at another place in its data"
-        keeper.hold_size(why, is_elastic=is_elastic, applies=is_within_epoch)
+    """Stands for `Accelerator.prepare`."""
+    if not _trainers:
+        accelerate_loop.follow(accelerator, args, is_elastic=is_elastic)
     return stock(accelerator, *args, **named)
 
 
@@ -68,5 +57,9 @@ fit = partial(_follow, "lightning", False)
 fit_elastic = partial(_follow, "lightning", True)
 prepare = partial(_prepare, False)
 prepare_elastic = partial(_prepare, True)
+save_state = partial(accelerate_loop.save_state, False)
+save_state_elastic = partial(accelerate_loop.save_state, True)
+load_state = partial(accelerate_loop.load_state, False)
+load_state_elastic = partial(accelerate_loop.load_state, True)
 load_titan = partial(_load_titan, False)
 load_titan_elastic = partial(_load_titan, True)

@@ -83,6 +83,16 @@ def read(folder: Path, warn: Callable[[str], None] = lambda _: None) -> list[Job
         return []
 
 
+def world_size_of(save: Path) -> int:
+    """Return the size of the round that has written this save. 0: no folder above it has a record of it."""
+    real, written = save.resolve(), written_ns(save)
+    for folder in real.parents:
+        for entry in (entry for job in read(folder) for entry in job.saves):
+            if folder / entry.path == real and entry.written_ns == written:
+                return entry.world_size
+    return 0
+
+
 def add(folder: Path, job: Job) -> None:
     """Replace the saves of this job. Raises OSError, and ValueError for the file of a later release.
 

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import functools
 import importlib
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 
+from rdzv.api.checkpoints.record import world_size_of
 from rdzv.compat import patching
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.integrations import keeper
-from rdzv.integrations.global_batch import Batch, Fixed
+from rdzv.integrations.global_batch import Batch, Fixed, describe_stock_resume
 from rdzv.integrations.lightning import RendezvousCallback, saving
-from rdzv.integrations.lightning.batch import FitBatch, own_batch
+from rdzv.integrations.lightning.batch import FitBatch, log, own_batch
 from rdzv.integrations.lightning.loader import Batches
 from rdzv.integrations.lightning.loop import FitSteps
 from rdzv.integrations.lightning.parts import FitParts
@@ -103,8 +106,10 @@ class Fit(FitParts):
         self._trainer = trainer
         self._keeper = keeper.Keeper(is_elastic=is_elastic, is_first_rank=trainer.is_global_zero)
         self._has_begun = False
+        self._stack = ExitStack()
 
     def attach(self, stack: ExitStack) -> None:
+        stack.enter_context(self._stack)
         stack.callback(self._leave)
         connectors = type(
             self._trainer._checkpoint_connector
@@ -149,7 +154,17 @@ class Fit(FitParts):
                 self.setup(trainer)
                 if trainer.strategy.restore_checkpoint_after_setup:
                     self.on_fit_start(trainer)
+            elif self._keeper.saved is None and trainer.is_global_zero:
+                self._stack.enter_context(patching.wrap(type(trainer.fit_loop), "on_run_start", self._name_change))
         return stock(connector, *args, **named)
+
+    def _name_change(self, stock: Callable[..., Any], loop: Any, /, *args: Any, **named: Any) -> Any:
+        """Stands for the beginning of a stock trainer's loop, which has its checkpoint's counters and its loader."""
+        with suppress(Exception):  # it is only a line
+            is_within = loop.restarted_mid_epoch and not loop.epoch_loop.batch_progress.is_last_batch
+            if loop is self._trainer.fit_loop and is_within and (change := _change_of_batch(self._trainer)):
+                log.warning("%s", describe_stock_resume(self._trainer.ckpt_path, change))
+        return stock(loop, *args, **named)
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
         super().on_train_start(trainer)
@@ -187,6 +202,22 @@ def _callback_class(base: type) -> type[Fit]:
     kind = type(KEY, (Fit, base), {"__module__": __name__})
     keeper.hide_from_children(kind, _Batch, FitSteps, Batches)
     return kind
+
+
+def _change_of_batch(trainer: Any) -> str:
+    """Return what shows that a stock checkpoint had another global batch, for people. Empty: nothing does.
+
+    Lightning stores neither the number of workers nor the batch, only its counts of epochs and batches.
+    """
+    loop = trainer.fit_loop
+    done, epochs, now = loop.epoch_loop.batch_progress, loop.epoch_progress.current.processed, loop.max_batches
+    batches = done.total.processed - done.current.processed  # of the finished epochs
+    if epochs and batches % epochs == 0 and math.isfinite(now):
+        length = batches // epochs
+        if length > now or batches % now:  # otherwise an earlier resume may have counted an empty epoch
+            return f"its epochs had {length} batches, and now have {now}"
+    size = world_size_of(Path(trainer.ckpt_path))
+    return "" if size in (0, trainer.world_size) else f"its world size was {size}, and is now {trainer.world_size}"
 
 
 def _plan_of(trainer: Any) -> dict[str, float]:

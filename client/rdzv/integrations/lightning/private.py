@@ -23,6 +23,7 @@ NAMES = PrivateNames(
         # for an unchanged trainer, in their class
         "trainer._checkpoint_connector.dump_checkpoint",
         "trainer._checkpoint_connector.restore_callbacks",
+        "trainer.fit_loop.on_run_start",
         # for a requested save
         "trainer._signal_connector.register_signal_handlers",
         # for a rescue

@@ -21,6 +21,8 @@ _FUNCTIONS = {
     "lightning.pytorch.trainer.trainer:Trainer.fit": "fit",
     "pytorch_lightning.trainer.trainer:Trainer.fit": "fit",
     "accelerate.accelerator:Accelerator.prepare": "prepare",
+    "accelerate.checkpointing:save_accelerator_state": "save_state",
+    "accelerate.checkpointing:load_accelerator_state": "load_state",
     "torchtitan.components.checkpoint:CheckpointManager.load": "load_titan",
     "torchtitan.components.checkpointer.base:BaseCheckpointManager.load": "load_titan",
     "torchtitan.training_engine:TrainingEngine.load_checkpoint": "load_titan",

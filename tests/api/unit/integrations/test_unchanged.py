@@ -14,7 +14,7 @@ from multiprocessing.reduction import ForkingPickler
 import pytest
 import torch
 
-from rdzv.api.checkpoints import observer
+from rdzv.api.checkpoints import observer, record
 from rdzv.integrations import hooks
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page.layout import PATH, Word
@@ -104,6 +104,25 @@ def with_accelerate(_folder, is_elastic, _dies_at, saves_at, **options):
     return torch.zeros(1)
 
 
+def with_saved_states(folder, is_elastic, dies_at, batch=2):
+    """A loop on Accelerate that saves each step in one folder, and resumes from it."""
+    from accelerate import Accelerator, checkpointing
+
+    module, suffix = importlib.import_module("accelerate.accelerator"), "_elastic" * is_elastic
+    for verb in ("save", "load"):
+        hook, name = getattr(hooks, f"{verb}_state{suffix}"), f"{verb}_accelerator_state"
+        setattr(module, name, partial(hook, getattr(checkpointing, name)))
+    accelerator, loader = Accelerator(cpu=True), torch.utils.data.DataLoader(range(8), batch_size=batch)
+    _, loader = getattr(hooks, f"prepare{suffix}")(Accelerator.prepare, accelerator, torch.nn.Linear(1, 1), loader)
+    if (folder / "last").exists():
+        accelerator.load_state(str(folder / "last"))
+    for step, _ in enumerate(loader):
+        if step == dies_at:
+            os._exit(KILLED)
+        accelerator.save_state(str(folder / "last"))
+    return torch.zeros(1)
+
+
 class Job:
     """The pages of one node, as its launcher keeps them."""
 
@@ -124,6 +143,10 @@ class Job:
             rank.join()
         self.lines = self.folder.with_suffix(".0").read_text()
         return REFUSED if ranks[0].exitcode == 1 and self.pages.any_has(Word.REFUSES_SIZE) else ranks[0].exitcode
+
+    def requeue(self):
+        self.pages.close()
+        self.pages, self.uid = Pages(), "requeued"
 
     def _rank(self, train, rank, size, port, page):
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE="1")
@@ -250,6 +273,49 @@ def test_a_loop_on_accelerate_keeps_its_size_after_a_save_within_an_epoch(job_of
     assert job.run(1, **more) == 0
     assert job.pages.world_sizes() == ((1, 1, False) if holds else None)
     assert job.run(2, **more) == (REFUSED if holds else 0)
+
+
+def test_a_requeued_loop_on_accelerate_keeps_the_size_of_its_checkpoint(job_of):
+    job = job_of(with_saved_states)
+    assert job.run(1, dies_at=1) == KILLED
+    job.requeue()
+    assert job.run(2) == REFUSED
+    assert job.pages.world_sizes() == (1, 1, True)
+    assert job.run(1, dies_at=0) == KILLED
+    assert job.pages.world_sizes() == (1, 1, False)
+    assert job.run(2, dies_at=0, batch=1) == KILLED, "its user has kept the global batch"
+    assert (job.pages.world_sizes(), "rdzv" in job.lines) == (None, False)
+    assert job.run(2, is_elastic=False, dies_at=0) == KILLED
+    assert "changes its global batch from 2 to 4 samples" in job.lines
+
+
+@pytest.mark.parametrize("last", [{}, {"is_elastic": False, "dies_at": 1}], ids=["end of an epoch", "fixed size"])
+def test_another_save_into_the_same_folder_ends_that_record(job_of, last):
+    job = job_of(with_saved_states)
+    assert job.run(1, dies_at=1) == KILLED
+    assert job.run(1, **last) == (KILLED if last else 0)
+    job.requeue()
+    assert job.run(2) == 0
+
+
+@pytest.mark.parametrize(
+    ("dies_at", "size", "change"),
+    [
+        (11, 2, "its epochs had 16 batches, and now have 8"),
+        (3, 2, "its world size was 1, and is now 2"),
+        (11, 1, ""),
+        (3, 1, ""),
+        (8, 2, ""),  # at the end of an epoch
+    ],
+)
+def test_a_fixed_job_names_another_batch_than_that_of_a_stock_checkpoint_of_lightning(job_of, dies_at, size, change):
+    job = job_of(with_lightning)
+    assert job.run(1, is_elastic=False, dies_at=dies_at) == KILLED
+    entry = record.Entry("last.ckpt", record.written_ns(job.folder / "last.ckpt"), dies_at, 1, is_torn=False)
+    record.add(job.folder, record.Job(job.uid, "job", "", (), [entry]))
+    job.requeue()
+    assert job.run(size, is_elastic=False) == 0
+    assert (f"{change}. Lightning keeps its count" in job.lines, "rdzv" in job.lines) == (bool(change), bool(change))
 
 
 def test_a_trial_of_a_search_has_its_own_batch_also_with_the_callback(tmp_path):
