@@ -40,6 +40,7 @@ class Torchrun:
     worker: tuple[str, ...] = (str(PROBE),)  # with its arguments, except the file of events
     has_events: bool = True  # the worker takes this file as its last argument
     env: dict[str, str] = field(default_factory=dict)
+    max_restarts: int = MAX_RESTARTS
     orphans: bool = True
     port: int = field(default_factory=free_port)
 
@@ -69,7 +70,7 @@ class Torchrun:
         return [command_path("torchrun")]
 
     def _start(self, scene: Scenario, index: int, *options: str) -> subprocess.Popen[bytes]:
-        command = [*self._program(), *options, f"--max-restarts={MAX_RESTARTS}"]
+        command = [*self._program(), *options, f"--max-restarts={self.max_restarts}"]
         return scene.launch(
             f"{self.name}-{index}",
             [*command, *self.worker, *[str(scene.events_file)] * self.has_events],
@@ -98,6 +99,7 @@ class Ours:
     env: dict[str, str] = field(default_factory=dict)
     start_method: str = "zygote"
     options: tuple[str, ...] = ()
+    max_restarts: int = MAX_RESTARTS
     orphans: bool = False
     port: int = 0
     endpoint: str = ""  # of an arbiter; empty: the daemon of `prepare`
@@ -127,7 +129,7 @@ class Ours:
         )
 
     def _start(self, scene: Scenario, index: int, *options: str) -> subprocess.Popen[bytes]:
-        common = [f"--max-restarts={MAX_RESTARTS}", f"--start-method={self.start_method}", *self.options]
+        common = [f"--max-restarts={self.max_restarts}", f"--start-method={self.start_method}", *self.options]
         command = [command_path("rdzvrun"), *options, *common]
         if self.own_disk is not None:
             copy = shutil.copytree(self.own_disk, f"{self.own_disk}-{index}")
