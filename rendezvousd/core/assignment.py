@@ -11,10 +11,11 @@ from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
 from rendezvousd.core.failures import peers, silence
 from rendezvousd.core.identity import programs
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import ending, readiness, recover, sealing, worker_lease
+from rendezvousd.core.membership import readiness
 from rendezvousd.core.membership.admit import DAEMON
 from rendezvousd.core.membership.node import Departure, Node, NodeUid
 from rendezvousd.core.membership.state import Ending, Seat
+from rendezvousd.core.membership.waits import WaitsFor
 from rendezvousd.core.rescue import rescue, shards
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import growth, save_requests, saves
@@ -91,18 +92,9 @@ def waits_like_all(job: Job, node: Node) -> bool:
 
 def next_decision(job: Job, now: float) -> Waiting:
     """Return what a node without a seat waits for, and when the daemon decides next."""
-    if job.recovering is not None:
-        return _until(WaitReason.RECOVERING, recover.due_at(job), now)
-    if job.running is None:
-        due_at = ending.too_few_due_at(job)
-        if due_at is None:
-            due_at = (
-                job.hold_until_at
-                or job.retry_at
-                or worker_lease.due_at(job)
-                or sealing.seal_due_at(job, shards.until_at(job))
-            )
-        return _until(WaitReason.GATHERING, due_at, now)
+    if (wait := shards.wait_of(job)) is not None:
+        reason = WaitReason.RECOVERING if wait.reason is WaitsFor.DAEMON else WaitReason.GATHERING
+        return _until(reason, wait.until_at, now)
     if silence.is_taken_over(job):
         return _until(WaitReason.GATHERING, job.failures.silence.reconnects_until_at, now)
     has_shape = job.spec.unit > 1 or job.lineup.places

@@ -45,7 +45,17 @@ from rendezvousd.core.failures import (
 )
 from rendezvousd.core.identity import differences, programs
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import all_lost, ending, node_loss, ranks, recover, sealing, seating, worker_lease
+from rendezvousd.core.membership import (
+    all_lost,
+    ending,
+    node_loss,
+    ranks,
+    recover,
+    sealing,
+    seating,
+    waits,
+    worker_lease,
+)
 from rendezvousd.core.membership.cause import Cause, CauseKind
 from rendezvousd.core.membership.node import Departure, Node, NodeReport
 from rendezvousd.core.membership.state import Ending
@@ -199,7 +209,7 @@ def _begin_round(job: Job, now: float) -> Job:
     job = worker_lease.drop_expired(job, now)
     job = verdicts.end_pause(job, now)
     job = sealing.note_enough(job, now)
-    return _seal(job, now) if job.gathering and sealing.is_due(job, shards.until_at(job), now) else job
+    return _seal(job, now) if waits.is_over(job, shards.wait_of(job), now) else job
 
 
 def _seal(job: Job, now: float) -> Job:
@@ -240,7 +250,7 @@ def wakes_at(job: Job) -> float | None:
         ending.too_few_due_at(job),
         giving_up.apart_due_at(job),
         resize.due_at(job),
-        sealing.seal_due_at(job, shards.until_at(job)),
+        None if (wait := shards.wait_of(job)) is None else wait.until_at,
         worker_lease.due_at(job),
         hang_checks.due_at(job),
         bad_hosts.due_at(job),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.model import RescueState
 from rendezvousd.core.diagnosis import hang_checks, service_output, vitals
 from rendezvousd.core.failures import bad_hosts, giving_up, late_seats, pauses, silence, unfit, verdicts
 from rendezvousd.core.identity import instances
@@ -15,13 +16,20 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership import ending, member_ends, node_loss, recover, sealing, services
 from rendezvousd.core.membership import report as membership
 from rendezvousd.core.membership.counts import update_node
-from rendezvousd.core.membership.node import Departure, Node, NodeReport, WorkerGroupStatus
+from rendezvousd.core.membership.node import Departure, KeepsWorkers, LastTask, Node, NodeReport, WorkerGroupStatus
 from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.rescue import releases, rescued, shards, trainings
 from rendezvousd.core.scaling import decisions, drains, global_batch, resize, same_training, save_requests, saves
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.status import going_back, notifier
 from rendezvousd.core.work import Work
+
+_NO_WORK = Work()
+_LAST_TASKS = {
+    RescueState.ARMED: LastTask.UNDECIDED,
+    RescueState.HOLDS: LastTask.RUNS,
+    RescueState.WRITES: LastTask.RUNS,
+}
 
 
 def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
@@ -61,12 +69,33 @@ def _update_node(job: Job, report: NodeReport, limits: Limits, now: float) -> Jo
         reported = replace(node, worker_group=report.worker_group, offer=report.offer, health=report.health)
         job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
         node = job.nodes.get(report.uid, node)  # its offer state may have changed
-    job = membership.record(job, node, report, now)
+    job = membership.record(job, _with_work(node, report.work), report, now)
     if report.work is not node.work or report.rescue_wire:  # idle nodes share one value
         job = _apply_work(job, job.nodes[report.uid], node.work, now)
         job = vitals.apply(job, job.nodes[report.uid], node.work, now)
     job = bad_hosts.inherit(job, job.nodes[report.uid], now)  # its predecessor may have gone, or a memo may have come
     return membership.finish(job, node, report, limits, now)
+
+
+def _with_work(node: Node, work: Work | None) -> Node:
+    """Return the node with this work, and with the plain fields by which membership knows of it."""
+    if work is node.work:
+        return node
+    known = work or _NO_WORK
+    keeps = KeepsWorkers.ALWAYS if known.rescues else KeepsWorkers.AS_MEMBER if known.delays_stop else KeepsWorkers.NO
+    return replace(
+        node,
+        work=work,
+        keeps_workers=keeps,  # the writer of a rescue needs no seat
+        last_task=_LAST_TASKS.get(known.rescue_state, LastTask.NONE),
+        keeps_state=known.holds_state,
+        keeps_rank=known.has_shards,
+        is_linked=known.has_link,
+        gets_ready=known.late_seat is not None and not known.late_seat.is_ready,
+        has_got_ready=known.late_seat is not None and known.late_seat.is_ready,
+        program=None if known.program is None or known.program.is_free else known.program,
+        service=known.service,
+    )
 
 
 def _join(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:

@@ -79,8 +79,8 @@ class StatusWork(Struct, frozen=True, kw_only=True):
 
 
 class Work(Struct, frozen=True, kw_only=True):
-    """The optional part of a `NodeReport`, about the training that the node's workers do. Membership reads the first
-    fields, and each `for_` field belongs to the folder with that name."""
+    """The optional part of a `NodeReport`, about the training that the node's workers do. on_report.py passes the
+    first fields on to membership, and each `for_` field belongs to the folder with that name."""
 
     holds_state: bool = False  # a worker waits for the next round with the whole state
     has_shards: bool = False  # of a model, in its memory

@@ -30,9 +30,10 @@ from rendezvousd.core.machine import step, step_in_crowd
 from rendezvousd.core.membership import worker_lease
 from rendezvousd.core.membership.lease_math import Pace
 from rendezvousd.core.membership.node import NodeReport, NodeUid
+from rendezvousd.core.membership.waits import WaitsFor
 from rendezvousd.core.persistence import slow_write
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.core.status.explain import WaitsFor, waits_for
+from rendezvousd.core.status.explain import waits_for
 from rendezvousd.core.status.history import JobEvent
 from rendezvousd.core.store.kv import shown
 from rendezvousd.engine import losses

@@ -157,7 +157,7 @@ def add_work(message: pb.DesiredState, job: Job) -> None:
                 round_uid=plan.round_uid, writer_uid=plan.writer, outcome=plan.outcome, saved=plan.saved, step=plan.step
             )
         )
-    if job.counts.armed or job.counts.rescuers:
+    if job.counts.undecided or job.counts.finishing:
         message.work.can_rescue = True
     if job.rescue.ended_round:
         message.work.ended_round = job.rescue.ended_round

@@ -29,13 +29,13 @@ from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
 from rendezvousd.core.membership.node import Node, NodeUid, OfferState
 from rendezvousd.core.membership.state import Seat
+from rendezvousd.core.membership.waits import WaitsFor
 from rendezvousd.core.rescue import trainings
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import growth, saves
 from rendezvousd.core.scaling.sizes import describe as describe_sizes
 from rendezvousd.core.status import avoidable
 from rendezvousd.core.status.explain import (
-    WaitsFor,
     about_for_operator,
     busy_node,
     busy_worker,
@@ -66,11 +66,9 @@ REST = 4.0
 # Nodes in the view of a job that is over, which is made without a pause.
 LAST_NODES_MAX = 256
 
-# JobWait has no value for an outage, which has its own field.
-WAIT_NUMBERS = {
-    reason: pb.JOB_WAIT_READY if reason is WaitsFor.OUTAGE else pb.JobWait.Value(f"JOB_WAIT_{reason.name}")
-    for reason in WaitsFor
-}
+# JobWait has no value for these. An outage has its own field, and so has a root cause that is not final.
+_SHOWN_AS = {WaitsFor.OUTAGE: WaitsFor.READY, WaitsFor.ROOT_CAUSE: WaitsFor.LAST_CALL}
+WAIT_NUMBERS = {reason: pb.JobWait.Value(f"JOB_WAIT_{_SHOWN_AS.get(reason, reason).name}") for reason in WaitsFor}
 
 _JOBS_TAG = bytes([pb.ListJobsReply.DESCRIPTOR.fields_by_name["jobs"].number << 3 | 2])
 

@@ -24,7 +24,7 @@ def charge(job: Job, uid: NodeUid, limits: Limits, now: float) -> Job:
     The node names the count of restarts that it knew. So a repeated report uses none, also at the next leader.
     """
     node, used = job.nodes.get(uid), job.watermark.restarts_used
-    late = None if node is None else node.late_seat
+    late = None if node is None or node.work is None else node.work.late_seat
     if node is None or late is None or not late.failure or late.restarts_used != used or job.ending is not None:
         return job
     if node.leaving is not None or node.offer_state is OfferState.RUNNING:

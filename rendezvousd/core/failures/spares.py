@@ -63,7 +63,7 @@ def give_up_dumping(job: Job, now: float) -> Job:
     node = job.nodes.get(round_.causes[0].uid) if round_.causes and job.counts.newcomers_ready else None
     if node is None or node.overdue or node.offer_state is not OfferState.BUSY or node.work is None:
         return job
-    may_have_step = node.work.rescues or job.counts.armed or job.counts.rescuers
+    may_have_step = node.work.rescues or job.counts.undecided or job.counts.finishing
     if not node.work.for_diagnosis.vitals.only_dumps or may_have_step or not has_spare_for(job, node):
         return job
     return give_up(job, node, now)

@@ -4,7 +4,7 @@ A node joins with its first report, and is ready when it has no workers and offe
 nodes are ready, the daemon seals a round and assigns ranks. A failure, a lost node or a leave breaks the round. All
 members then stop their workers and offer again.
 
-This package imports no other folder. They give it plain values, as arguments or in four fields of `Job`.
+This package imports no other folder. They give it plain values, as arguments or in fields of `Job` and `Node`.
 
 Read these in order, after the fields of `Job` in core/job.py:
 
@@ -12,7 +12,8 @@ node.py          what a node reports, and what the job keeps of it
 report.py        the steps that take a report into its job
 admit.py         a new node joins, or is refused
 counts.py        whether a node is ready, and how many are
-sealing.py       when the next round is sealed
+waits.py         what the next round waits for
+sealing.py       it is sealed
 seating.py       which nodes get its seats
 ranks.py         which ranks they get
 member_ends.py   a member reports that its workers have failed or ended

@@ -8,14 +8,13 @@ round is sealed, broken or ended) goes through `recompute`.
 
 from __future__ import annotations
 
-import functools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from immutables import Map
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
-from rendezvousd.common.model import RescueState, WorkerGroupPhase
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership import shape
 from rendezvousd.core.membership.census import NO_ENTRY, CensusEntry, Version
@@ -23,12 +22,10 @@ from rendezvousd.core.membership.fitness import BUILT_IN, unfit
 from rendezvousd.core.membership.host import SitOut
 from rendezvousd.core.membership.lease_math import pace
 from rendezvousd.core.membership.lineup import Part
-from rendezvousd.core.membership.node import NO_PROMISE, Node, NodeUid, OfferState
+from rendezvousd.core.membership.node import NO_PROMISE, LastTask, Node, NodeUid, OfferState
 from rendezvousd.core.membership.state import NodeCounts
 
-_IN_RESCUE = {RescueState.ARMED: ("armed",), RescueState.HOLDS: ("rescuers",), RescueState.WRITES: ("rescuers",)}
-# The only counts of a whole job that include its services.
-_OF_ALL = frozenset(("busy", "inherited", "sitting_out", "suspended", "seen", "unfit"))
+_NO_NODE = NodeCounts()
 
 
 def holds_seat(job: Job, node: Node) -> bool:
@@ -144,12 +141,14 @@ def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
         if size:
             domains = shape.moved(domains, size, old, node)
     derived = nodes.finish()
-    return replace(job, nodes=derived, counts=_count(derived.values()), parts=parts, domains=domains, scan_at=scan_at)
+    return replace(
+        job, nodes=derived, counts=_count(list(derived.values())), parts=parts, domains=domains, scan_at=scan_at
+    )
 
 
 def recount(job: Job) -> NodeCounts:
     """Count all nodes from scratch, so that tests can compare the result with `job.counts`."""
-    return _count(job.nodes.values())
+    return _count(list(job.nodes.values()))
 
 
 def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
@@ -192,10 +191,63 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
     )
 
 
-def _counted_in(node: Node) -> tuple[str, ...]:
-    """Return the names of the counters in `job.counts` that include this node, such as "usable" and "members"."""
-    fields = _counted_in_part(node)
-    return tuple(name for name in fields if name in _OF_ALL) if node.spec.is_service else fields
+def _in_part(node: Node | None) -> NodeCounts:
+    """Return what the node adds to the counts of its role or service, with True for 1."""
+    if node is None:
+        return _NO_NODE
+    state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
+    is_ready, is_running = state is OfferState.READY, state is OfferState.RUNNING
+    is_newcomer = is_ready and usable and not member
+    is_unready = state is OfferState.UNREADY and usable
+    is_busy = state is OfferState.BUSY and not node.overdue
+    last_task = node.last_task if is_busy and not node.inherited else LastTask.NONE
+    sits_out = node.cooling_until_at is not None and node.leaving is None
+    group = node.worker_group
+    return NodeCounts(
+        usable=usable,
+        members=member,
+        members_ready=member and is_ready,
+        holders=member and node.keeps_state,
+        newcomers_ready=is_newcomer,
+        returning=is_newcomer and group is not None and node.has_got_ready,
+        unready=is_unready,
+        getting_ready=is_unready and node.gets_ready,
+        training=is_running and group is not None and group.phase is WorkerGroupPhase.RUNNING,
+        linked=is_running and node.is_linked,
+        promised=node.member and bool(node.promise.call or node.promise.refusal),
+        refused=node.member and bool(node.promise.refusal),
+        busy=is_busy,
+        inherited=is_busy and node.inherited,
+        undecided=last_task is LastTask.UNDECIDED,
+        finishing=last_task is LastTask.RUNS,
+        sitting_out=sits_out,
+        suspended=sits_out and node.sits_out is not SitOut.UNREACHABLE,
+        seen=node.outcome_seen,
+        unfit=bool(node.unfit),
+    )
+
+
+def _in_job(node: Node | None) -> NodeCounts:
+    """Return what the node adds to the counts of its whole job, without `failing`."""
+    own = _in_part(node)
+    if node is None or not node.spec.is_service:
+        return own
+    return NodeCounts(
+        busy=own.busy,
+        inherited=own.inherited,
+        sitting_out=own.sitting_out,
+        suspended=own.suspended,
+        seen=own.seen,
+        unfit=own.unfit,
+    )
+
+
+def _exchanged(counts: NodeCounts, old: NodeCounts, new: NodeCounts, times: int = 1) -> NodeCounts:
+    """Return `counts` after this number of nodes have changed what they add to it."""
+    if old == new:
+        return counts
+    rows = zip(astuple(counts)[:-1], astuple(old), astuple(new), strict=False)  # the last field is `failing`
+    return replace(NodeCounts(*[count + times * (plus - minus) for count, minus, plus in rows]), failing=counts.failing)
 
 
 def _moved_part(
@@ -205,70 +257,29 @@ def _moved_part(
     for a node that is not in the job. Jobs without roles and services keep no such counts."""
     if not node.spec.is_service and not job.lineup.roles:
         return parts
-    counts = parts.get(node.spec.part, NodeCounts())
-    changes = _changes(_counted_in_part(before) if before else (), _counted_in_part(after) if after else ())
-    return parts.set(node.spec.part, replace(counts, **{name: getattr(counts, name) + by for name, by in changes}))
-
-
-def _counted_in_part(node: Node) -> tuple[str, ...]:
-    """Return the names of the `NodeCounts` counters that include this node among the nodes of its role or service."""
-    state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
-    fields = ["usable"] if usable else []
-    if member:
-        fields += ("members", "holders") if node.work is not None and node.work.holds_state else ("members",)
-    if state is OfferState.READY:
-        fields += ("members_ready",) if member else ("newcomers_ready",) if usable else ()
-        fields += ("returning",) if usable and not member and _returns(node) else ()
-    elif state is OfferState.RUNNING:
-        if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
-            fields.append("training")
-        fields += ("linked",) if node.work is not None and node.work.has_link else ()
-    elif state is OfferState.BUSY:
-        in_rescue = _IN_RESCUE.get(node.work.rescue_state, ()) if node.work is not None else ()
-        fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)
-    elif usable:
-        fields += ("unready", "getting_ready") if node.gets_ready else ("unready",)
-    if node.cooling_until_at is not None and node.leaving is None:
-        fields += ("sitting_out",) if node.sits_out is SitOut.UNREACHABLE else ("sitting_out", "suspended")
-    if node.member and (node.promise.call or node.promise.refusal):
-        fields += ("promised", "refused") if node.promise.refusal else ("promised",)
-    fields += ("seen",) if node.outcome_seen else ()
-    return (*fields, "unfit") if node.unfit else tuple(fields)
-
-
-def _returns(node: Node) -> bool:
-    return node.worker_group is not None and node.late_seat is not None and node.late_seat.is_ready
-
-
-@functools.lru_cache(maxsize=256)
-def _changes(before: tuple[str, ...], after: tuple[str, ...]) -> tuple[tuple[str, int], ...]:
-    """Return each counter with +1 or -1, for a node that was in the counters `before` and is now in `after`. It is
-    cached, because most nodes of a job make the same change."""
-    return tuple((name, 1 if name in after else -1) for name in set(before) ^ set(after))
+    part = node.spec.part
+    return parts.set(part, _exchanged(parts.get(part, _NO_NODE), _in_part(before), _in_part(after)))
 
 
 def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeCounts:
     """Return `counts` after one node has changed from `before` to `after`. None stands for a node that is not in the
     job."""
-    changes = _changes(() if before is None else _counted_in(before), () if after is None else _counted_in(after))
-    failing = counts.failing
+    counts, failing = _exchanged(counts, _in_job(before), _in_job(after)), counts.failing
     if before is not None and before.health is not None:
         failing = _failing(failing, before, -1)
     if after is not None and after.health is not None:
         failing = _failing(failing, after, +1)
-    if not changes and failing is counts.failing:
-        return counts
-    return replace(counts, failing=failing, **{name: getattr(counts, name) + by for name, by in changes})
+    return counts if failing is counts.failing else replace(counts, failing=failing)
 
 
-def _count(nodes: Iterable[Node]) -> NodeCounts:
-    fields: list[str] = []
-    failing: Map[str, int] = Map()
+def _count(nodes: Collection[Node]) -> NodeCounts:
+    counts, failing = _NO_NODE, _NO_NODE.failing
+    for own, times in Counter(map(_in_job, nodes)).items():  # most nodes add the same
+        counts = _exchanged(counts, _NO_NODE, own, times)
     for node in nodes:
-        fields += _counted_in(node)
         if node.health is not None:
             failing = _failing(failing, node, +1)
-    return NodeCounts(failing=failing, **Counter(fields))
+    return replace(counts, failing=failing)
 
 
 def _failing(failing: Map[str, int], node: Node, sign: int) -> Map[str, int]:

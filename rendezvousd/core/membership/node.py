@@ -12,14 +12,13 @@ from rendezvousd.common.model import (
     Hang,
     Health,
     JobWatermark,
-    LateSeat,
     OnDaemonLoss,
     RoundUid,
     StopPromise,
     WorkerGroupPhase,
 )
 from rendezvousd.common.program import Program
-from rendezvousd.common.services import Need
+from rendezvousd.common.services import Need, ServiceState
 from rendezvousd.common.vitals import Description
 from rendezvousd.core.durability import Derived, InRecord, OnNodes, Transient
 from rendezvousd.core.membership.census import NO_ENTRY, CensusEntry, ScriptCall
@@ -189,20 +188,36 @@ class Departure(Struct, frozen=True, kw_only=True):
     order: int = 0  # number of departures before it; the oldest are dropped first
 
 
-class Node(Struct, frozen=True, kw_only=True, gc=False):
-    """One admitted launcher process."""
+class KeepsWorkers(enum.Enum):
+    """Whether a node keeps its workers on purpose after their round has broken, beyond its deadline."""
 
-    uid: InRecord[NodeUid]
+    NO = "no"
+    AS_MEMBER = "as member"  # the next round waits only while the node has its seat
+    ALWAYS = "always"  # it also waits for a node without a seat, if the workers are of the last round
+
+
+class LastTask(enum.Enum):
+    """Whether the workers of a node have a task to finish when their round breaks."""
+
+    NONE = "none"
+    UNDECIDED = "undecided"
+    RUNS = "runs"
+
+
+class Node(Struct, frozen=True, kw_only=True, gc=False):
+    """One admitted launcher process. The invariants hold for each node in `Job.nodes`."""
+
+    # These never change.
+    uid: InRecord[NodeUid]  # its key in `Job.nodes`. It is not in `Job.gone`
     name: InRecord[str]
-    arrival: InRecord[int]  # number of nodes that this job admitted before it
+    arrival: InRecord[int]  # number of nodes that this job admitted before it; unique, and below `Job.arrivals`
     spec: InRecord[NodeSpec]
+
+    # As in its last NodeReport.
     worker_group: InRecord[WorkerGroupStatus | None] = None  # the record has only live workers of old rounds
-    offer: OnNodes[Offer | None] = None
-    leaving: InRecord[Departure | None] = None
-    drain: InRecord[Departure | None] = None  # how it leaves after an agreed stop
-    promise: OnNodes[StopPromise] = NO_PROMISE  # about the round of `worker_group`
-    outcome_seen: OnNodes[bool] = False
-    # as in NodeReport:
+    offer: OnNodes[Offer | None] = None  # None also while its stream is broken
+    promise: OnNodes[StopPromise] = NO_PROMISE  # about the round of `worker_group`; NO_PROMISE unless it is RUNNING
+    outcome_seen: OnNodes[bool] = False  # only in a job that has ended
     submission: OnNodes[str] = ""
     entry: OnNodes[str] = ""
     command: OnNodes[Command | None] = None
@@ -214,23 +229,45 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     started_at: Transient[float | None] = None  # when its launcher was started; None: unknown
     hosts_daemon: OnNodes[bool] = False
     reached: OnNodes[Map[str, bool] | None] = None
-    work: OnNodes[Work | None] = None
     description: OnNodes[Description] = frozenset()
     paths: OnNodes[bytes] = b""
     health: InRecord[Health | None] = None  # the record has only its domain
-    inherited: Transient[bool] = False  # it is known only from an earlier leader's record, and may be dead
-    cooling_until_at: InRecord[float | None] = None  # the end of its pause
-    sits_out: InRecord[SitOut] = SitOut.UNREACHABLE  # the reason for the pause
+
+    # Membership never reads `work`. core/on_report.py derives the fields below it, which change only with it.
+    work: OnNodes[Work | None] = None
+    keeps_workers: OnNodes[KeepsWorkers] = KeepsWorkers.NO
+    last_task: OnNodes[LastTask] = LastTask.NONE
+    keeps_state: OnNodes[bool] = False  # a worker waits with the state of the training, so the node keeps its seat
+    keeps_rank: OnNodes[bool] = False  # it has data of its own ranks, so it takes no others if a newcomer can
+    is_linked: OnNodes[bool] = False  # the members of its round reach it without the daemon
+    gets_ready: OnNodes[bool] = False  # it starts replacements for its missing workers, while the others train
+    has_got_ready: OnNodes[bool] = False  # those are ready now. Never together with `gets_ready`
+    program: OnNodes[Program | None] = None  # to compare with other nodes; None: unknown, or it may differ
+    service: OnNodes[ServiceState | None] = None
+
+    # Each of these five bars it from the next round; see `usable`.
+    leaving: InRecord[Departure | None] = None  # it goes for good. It is no `member`, and never READY
+    cooling_until_at: InRecord[float | None] = None  # it sits out until then
+    overdue: InRecord[bool] = False  # it has missed `due_at`, so no node waits for it. A new offer state clears it
+    # The texts of its failed health checks, except those in `Job.distrusted`. Empty while it is RUNNING.
+    unfit: Derived[str] = ""
+    is_outside: Derived[bool] = False  # it is READY, and its script is one of `Job.outvoted`
+
+    drain: InRecord[Departure | None] = None  # how it leaves after an agreed stop; until then it trains
+    # It is known only from an earlier leader's record, and may be dead. Its first report clears this.
+    inherited: Transient[bool] = False
+    sits_out: InRecord[SitOut] = SitOut.UNREACHABLE  # why; it has a meaning only with `cooling_until_at`
     unreachables: InRecord[int] = 0  # rounds in a row in which it could not reach the bootstrap store
-    # derived by counts.update_node:
+
+    # counts.update_node derives these, and `unfit` and `is_outside`.
     offer_state: Derived[OfferState] = OfferState.UNREADY
-    member: Derived[bool] = False  # it has a seat of the last round
-    unfit: Derived[str] = ""  # the health checks that keep it from a seat
-    is_outside: Derived[bool] = False  # it is ready, but its script differs from that of the job
-    counted: Derived[CensusEntry] = NO_ENTRY  # in the job's census
+    # It has a seat of the last round that it has not given up, and is neither `unfit` nor `is_outside`.
+    member: Derived[bool] = False
+    counted: Derived[CensusEntry] = NO_ENTRY  # its part of `Job.census`
     state_at: Transient[float] = 0.0  # when it got this offer state
-    due_at: Derived[float | None] = None  # when it must have changed its offer state
-    overdue: InRecord[bool] = False  # it did not change in time; no other node waits for it
+    # When it must have left its offer state. BUSY always has one, UNREADY while the job gathers, and no other state.
+    # Unless the node is `overdue`, it is not before `Job.scan_at`.
+    due_at: Derived[float | None] = None
 
     @property
     def alive(self) -> int:
@@ -244,13 +281,6 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
         return self.leaving is None and self.cooling_until_at is None and not is_barred
 
     @property
-    def program(self) -> Program | None:
-        """The name and the content of the node's script, to compare with the other nodes. None: unknown, or the user
-        allows it to differ."""
-        program = None if self.work is None else self.work.program
-        return None if program is None or program.is_free else program
-
-    @property
     def call(self) -> ScriptCall | None:
         """The node's role, script and arguments, to compare with the other nodes. None: its arguments are unknown, or
         may differ."""
@@ -261,16 +291,6 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     def key(self) -> HostKey:
         """The key under which the fault ledger files the faults of this node's host."""
         return HostKey(self.name, self.machine)
-
-    @property
-    def late_seat(self) -> LateSeat | None:
-        return None if self.work is None else self.work.late_seat
-
-    @property
-    def gets_ready(self) -> bool:
-        """Whether the node is starting replacements for its missing workers, which it does without a seat while the
-        others train."""
-        return self.work is not None and self.work.late_seat is not None and not self.work.late_seat.is_ready
 
     @property
     def domain(self) -> str:

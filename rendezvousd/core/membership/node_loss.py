@@ -24,7 +24,7 @@ from rendezvousd.core.membership.breaking import add_cause, end_membership, give
 from rendezvousd.core.membership.cause import LONG_AGO_S, Cause, CauseKind
 from rendezvousd.core.membership.counts import drop_node, offer_state, sooner, stop_due_at, update_node
 from rendezvousd.core.membership.leaves import depart
-from rendezvousd.core.membership.node import Node, NodeUid, OfferState
+from rendezvousd.core.membership.node import KeepsWorkers, Node, NodeUid, OfferState
 from rendezvousd.core.membership.state import MembershipEnd
 from rendezvousd.core.settings import Limits
 
@@ -150,13 +150,13 @@ def _lose_drained(job: Job, node: Node, cause: Cause, limits: Limits, now: float
 
 
 def is_waited_for(job: Job, node: Node) -> bool:
-    """Return whether the next round waits for `node` beyond its deadline, because it keeps its workers on purpose: one
-    is busy, or rescues its step. Its launcher enforces the limits."""
-    work, group = node.work, node.worker_group
-    if work is None or node.offer_state is not OfferState.BUSY or job.ending is not None:
+    """Return whether the next round waits for `node` beyond its deadline, because it keeps its workers on purpose. Its
+    launcher enforces the limits."""
+    if node.keeps_workers is KeepsWorkers.NO or node.offer_state is not OfferState.BUSY or job.ending is not None:
         return False
+    group = node.worker_group
     is_of_last_round = group is not None and job.round is not None and group.round_uid == job.round.uid
-    return (work.delays_stop and node.member) or (work.rescues and is_of_last_round)  # a writer needs no seat
+    return node.member or (node.keeps_workers is KeepsWorkers.ALWAYS and is_of_last_round)
 
 
 def wait_again(job: Job, node: Node, now: float) -> Job:

@@ -52,8 +52,8 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
         displaced += [places[0]] if places[0] is not None else []
         places[0], newcomers = host, [node for node in newcomers if node is not host]
     host_returns = any(node.hosts_daemon and node.name == last.seats[0].name for node in newcomers)
-    keeps_shards = bool(newcomers) and any(node.work is not None and node.work.has_shards for node in survivors)
-    if places[0] is None and survivors and not host_returns and not keeps_shards:
+    keep_ranks = bool(newcomers) and any(node.keeps_rank for node in survivors)
+    if places[0] is None and survivors and not host_returns and not keep_ranks:
         places[0] = displaced.pop(0) if displaced else _take_first(places)
     others = _seat_successors(last, places, newcomers, attrgetter("name"))
     others = _seat_successors(last, places, others, attrgetter("domain"))

@@ -15,7 +15,7 @@ def state_of(job: Job, round_: Round, seat: Seat) -> ServiceState:
     """Return whether the service in `seat` is ready in `round_`, and what it has printed. A report about another round
     shows only whether it has a check."""
     node = job.nodes.get(seat.uid)
-    state = None if node is None or node.work is None else node.work.service
+    state = None if node is None else node.service
     if state is None:
         return ServiceState()
     return state if state.round == round_.number else ServiceState(has_check=state.has_check)

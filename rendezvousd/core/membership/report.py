@@ -71,7 +71,6 @@ def record(job: Job, node: Node, report: NodeReport, now: float) -> Job:
         in_process=report.in_process,
         reached=report.reached,
         health=report.health,
-        work=report.work,
         description=report.description or node.description,
         paths=report.paths or node.paths,
         host=report.host,

@@ -105,7 +105,7 @@ def _without_late(job: Job, able: list[Node], size: int) -> tuple[list[Node], in
     is ready.
     """
     others = [n for n in able if not n.gets_ready] if job.counts.holders else able
-    if len(others) == len(able) or not any(n.member and n.work is not None and n.work.holds_state for n in others):
+    if len(others) == len(able) or not any(n.member and n.keeps_state for n in others):
         return able, size
     count = shape.count(others, job.spec.segment_size).able if job.spec.segment_size else len(others)
     smaller = shape.fit(job, min(count, size))
@@ -174,7 +174,7 @@ def _flaws(
 
 def _severity(node: Node, suspects: Suspects, doubted: str) -> float:
     """Return how much speaks against a seat for this node, as in `Suspect.severity`. 0: nothing."""
-    if node.member and node.work is not None and node.work.holds_state:
+    if node.member and node.keeps_state:
         return 0.0
     if node.uid == doubted:
         return math.ulp(0.0)

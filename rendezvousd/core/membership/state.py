@@ -59,33 +59,38 @@ class Ending(Struct, frozen=True, kw_only=True):
     programs: Transient[frozenset[tuple[str, str, str]]] = frozenset()
 
 
-class NodeCounts(Struct, frozen=True, kw_only=True):
-    """Counts of the admitted nodes. counts.update_node maintains them, so that `settle` need not look at every node.
+class NodeCounts(Struct, frozen=True, gc=False):
+    """Counts of the admitted nodes, so that `settle` need not look at every node. Each is always the sum over
+    `Job.nodes` of what counts.py derives from one node. In a whole job, services count only where a field says so."""
 
-    In the counts of a whole job, the fields about seats and training leave out its services.
-    """
-
-    members: int = 0  # have a seat and can use it
-    members_ready: int = 0
-    newcomers_ready: int = 0  # have no seat and can get one
     usable: int = 0  # can get a seat in the next round
-    unready: int = 0  # usable, without processes and without a valid offer
-    busy: int = 0  # have processes that must stop first
-    getting_ready: int = 0  # of the unready ones, those that start workers without a round
-    returning: int = 0  # ready newcomers that have had a seat, and have replaced workers without a round
-    sitting_out: int = 0
-    suspended: int = 0  # of these, because their workers failed
-    seen: int = 0  # have read the outcome
-    training: int = 0  # members whose workers run
-    linked: int = 0  # members of the running round with `Work.has_link`
-    promised: int = 0  # members with a StopPromise about the running round
-    refused: int = 0  # of these, whose workers cannot stop by themselves
-    holders: int = 0  # members with a worker that keeps the state for the next round
-    armed: int = 0  # busy nodes that have not yet reported whether they can rescue their round
-    rescuers: int = 0  # busy nodes that can
-    inherited: int = 0  # busy nodes that have not reported to this leader; one may write a rescue
-    unfit: int = 0
-    failing: Map[str, int] = Map()  # nodes that fail a built-in health check, by check
+    members: int = 0  # `Node.member`, and not overdue. No round is sealed until all are ready
+    members_ready: int = 0  # at most `members`; 0 while a round runs
+    holders: int = 0  # at most `members`: those with `Node.keeps_state`
+    newcomers_ready: int = 0  # at most `usable`: those that are READY without a seat
+    returning: int = 0  # at most `newcomers_ready`: those that have had workers, with `Node.has_got_ready`
+    unready: int = 0  # at most `usable`: those that are UNREADY
+    getting_ready: int = 0  # at most `unready`: those with `Node.gets_ready`
+
+    # Of the nodes that are RUNNING. All are 0 unless a round runs or is recovered.
+    training: int = 0  # their workers run
+    linked: int = 0  # with `Node.is_linked`
+    promised: int = 0  # members with a StopPromise
+    refused: int = 0  # at most `promised`: their workers cannot stop by themselves
+
+    # No round is sealed until `busy` is 0. The other three count different ones of those nodes.
+    busy: int = 0  # BUSY and not overdue, with services
+    inherited: int = 0  # their `last_task` is unknown, because they have not reported to this leader; with services
+    undecided: int = 0  # with LastTask.UNDECIDED
+    finishing: int = 0  # with LastTask.RUNS
+
+    # With services.
+    sitting_out: int = 0  # have `cooling_until_at`, and are not leaving. None of them is usable
+    suspended: int = 0  # at most `sitting_out`: those whose workers have failed
+    seen: int = 0  # have read the outcome; 0 until the job has ended
+    unfit: int = 0  # none of them is usable
+    # The nodes that fail each built-in health check, also a distrusted one. No value is 0. Empty in `Job.parts`.
+    failing: Map[str, int] = Map()
 
 
 class Domains(Struct, frozen=True):

@@ -31,7 +31,7 @@ def plan_of(job: Job) -> RescuePlan | None:
 def goes_on(job: Job) -> bool:
     """Return whether the last round has broken, and nodes keep their workers for its rescue."""
     is_broken = job.round is not None and job.round.broken_at is not None and job.recovering is None
-    return is_broken and job.ending is None and job.counts.armed + job.counts.rescuers > 0
+    return is_broken and job.ending is None and job.counts.undecided + job.counts.finishing > 0
 
 
 def settle(job: Job) -> Job:
@@ -55,14 +55,14 @@ def settle(job: Job) -> Job:
     writer = job.nodes.get(NodeUid(plan.writer))
     state = RescueState.NONE if writer is None else _state(writer, round_)
     is_behind = writer is not None and state is RescueState.HOLDS and _step(writer) < plan.step
-    if plan.outcome or (state in _ABLE and not is_behind) or not (job.counts.rescuers or plan.writer):
+    if plan.outcome or (state in _ABLE and not is_behind) or not (job.counts.finishing or plan.writer):
         return job
-    others_may_try = job.counts.rescuers or job.counts.armed or job.counts.inherited
+    others_may_try = job.counts.finishing or job.counts.undecided or job.counts.inherited
     if is_behind:
         plan = _after_lost_step(job, round_, plan)
     elif writer is not None and state in _ENDED and not (_is_local(writer) and others_may_try):
         plan = _ended_by(writer, plan)
-    elif job.counts.armed or job.counts.inherited or not job.counts.rescuers:
+    elif job.counts.undecided or job.counts.inherited or not job.counts.finishing:
         plan = replace(plan, writer="")
     else:
         plan = _choose(job, round_, replace(plan, writer=""))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.core.job import Job
-from rendezvousd.core.membership import shape
+from rendezvousd.core.membership import shape, waits
 from rendezvousd.core.membership.node import Node
 from rendezvousd.core.membership.sealing import started_until_at
 from rendezvousd.core.rescue.state import ResizeCost
@@ -31,10 +31,10 @@ def note(job: Job, node: Node, work: Work) -> Job:
     return job if known is job.rescue else replace(job, rescue=known)
 
 
-def until_at(job: Job) -> float | None:
-    """Return until when the job seals no round that is not full, because it waits for launchers that `srun` has
-    started, or for the size that its snapshot fits. None: it waits for neither."""
-    return started_until_at(job) or _size_until_at(job)
+def wait_of(job: Job) -> waits.Wait | None:
+    """Return the job's wait, as membership decides it. A round that is not full also waits for launchers that `srun`
+    has started, or for the size that the snapshot fits."""
+    return waits.wait_of(job, (started_until_at(job) or _size_until_at(job)) if job.gathering else None)
 
 
 def explain(job: Job) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterable
 from heapq import nsmallest
 
@@ -16,24 +15,12 @@ from rendezvousd.core.membership import ending, node_loss, readiness, recover, s
 from rendezvousd.core.membership.node import Node, NodeUid, OfferState
 from rendezvousd.core.membership.seating import is_stranger
 from rendezvousd.core.membership.state import Recovery
+from rendezvousd.core.membership.waits import Wait, WaitsFor, expects_survivors
 from rendezvousd.core.rescue import rescue, shards
 from rendezvousd.core.round import Round
 from rendezvousd.core.scaling import growth, resize, saves
 
 NEXT_OFFER_S = 2.0  # a launcher replaces its offer sooner
-
-
-class WaitsFor(enum.Enum):
-    """What a job without a running round waits for, as in the protocol's JobWait."""
-
-    DAEMON = "recovery of the daemon"
-    STOPPING = "workers to stop"
-    LOST_NODES = "lost nodes to return"
-    NODES = "more nodes"
-    READY = "nodes to be ready"
-    WORKER_LEASE = "the end of a worker lease"
-    LAST_CALL = "the last call"
-    OUTAGE = "the next try in an outage"
 
 
 _ABOUT = {
@@ -45,23 +32,8 @@ _ABOUT = {
 
 
 def waits_for(job: Job) -> WaitsFor | None:
-    """Return what keeps the job from its next round, such as workers that must stop or missing nodes. None: it has
-    ended, or a round runs."""
-    if job.ending is not None or (job.recovering is None and job.running is not None):
-        return None
-    if job.recovering is not None:
-        return WaitsFor.DAEMON
-    if job.counts.busy:
-        return WaitsFor.STOPPING
-    if job.hold_until_at is not None and job.lost_at is not None:
-        return WaitsFor.LOST_NODES
-    if ending.too_few_due_at(job) is not None:
-        return WaitsFor.NODES
-    if job.retry_at is not None:
-        return WaitsFor.OUTAGE
-    if sealing.awaits_offers(job):
-        return WaitsFor.READY
-    return WaitsFor.WORKER_LEASE if job.unreachable_waits else WaitsFor.LAST_CALL
+    """Return the reason of the job's wait. None: it has ended, or a round runs."""
+    return None if (wait := shards.wait_of(job)) is None else wait.reason
 
 
 def explain(job: Job, now: float) -> str:
@@ -80,7 +52,9 @@ def explain(job: Job, now: float) -> str:
         return _held_back(job, job.failures.silence.noticed_at, job.failures.silence.reconnects_until_at, now)
     if job.running is not None:
         return _running(job, job.running, now)
-    return _gathering(job, now)
+    wait = shards.wait_of(job)
+    assert wait is not None
+    return _gathering(job, wait, now)
 
 
 def about(job: Job) -> About:
@@ -93,7 +67,7 @@ def about(job: Job) -> About:
     reason = waits_for(job)
     if reason is WaitsFor.NODES and (lack := shape.lack(job)) is not None:
         return lack
-    if reason in (WaitsFor.NODES, WaitsFor.LAST_CALL):
+    if reason in (WaitsFor.NODES, WaitsFor.ROOT_CAUSE, WaitsFor.LAST_CALL):
         count = shape.usable(job) if reason is WaitsFor.NODES else sealing.ready(job)
         return About.ALONE if count == 1 else About.OTHER
     return About.OTHER if reason is None else _ABOUT.get(reason, About.OTHER)
@@ -328,22 +302,22 @@ def _recovering(job: Job, recovery: Recovery, now: float) -> str:
     )
 
 
-def _gathering(job: Job, now: float) -> str:
+def _gathering(job: Job, wait: Wait, now: float) -> str:
     why = ""
-    lost = waits_for(job) is WaitsFor.LOST_NODES  # the line already has the cause
+    lost = wait.reason is WaitsFor.LOST_NODES  # the line already has the cause
     if job.round is not None and job.round.cause is not None and not lost:
         sure = "" if job.round.final else " (not final yet)"
         why = f"{_broke(job.round)}{job.round.cause.text}{sure}"
-    if sealing.expects_survivors(job, now) and waits_for(job) is WaitsFor.LAST_CALL:
+    if expects_survivors(job, now) and wait.reason is WaitsFor.LAST_CALL:
         why = "; other nodes may still look for the daemon at an old address"
-    return f"{_waiting(job, now)}{_sitting_out(job, now)}{why}"
+    return f"{_waiting(job, wait, now)}{_sitting_out(job, now)}{why}"
 
 
-def _waiting(job: Job, now: float) -> str:
+def _waiting(job: Job, wait: Wait, now: float) -> str:
     """Return for people what a job without a running round waits for, and for how long, such as "1 of 2 nodes joined,
     590 s left"."""
     spec = job.spec
-    match waits_for(job):
+    match wait.reason:
         case WaitsFor.STOPPING:
             if worker := busy_worker(job):
                 return f"waiting for a worker with the state: {worker}"
@@ -365,8 +339,7 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.WORKER_LEASE:
             return _unreachable(job, now)
         case _:
-            due_at = sealing.seal_due_at(job, shards.until_at(job))
-            left = f", starting in {_left(due_at, now)} unless more arrive" if due_at is not None else ""
+            left = f", starting in {_left(wait.until_at, now)} unless more arrive" if wait.until_at is not None else ""
             return f"{sealing.ready(job)} of up to {_nodes(spec.wanted_nodes)} ready{left}{shards.explain(job)}"
 
 

@@ -28,6 +28,7 @@ from rendezvousd.core.membership import (
     ranks,
     sealing,
     seating,
+    waits,
 )
 from rendezvousd.core.scaling import growth
 from tests.daemon.sim.job_history import JobHistory
@@ -57,18 +58,18 @@ BY_HISTORIES: dict[str, Mutation] = {
         " and node.offer.after == job.watermark.round_uid",
         "",
     ),
-    "a count never decreases": (counts._moved, "name) + by", 'name) + (by if name != "busy" else 1)'),
+    "a count never decreases": (counts._moved, "_in_job(before),", "replace(_in_job(before), busy=0),"),
     "a seat that was given up still counts": (counts.holds_seat, "and node.uid not in job.round.given_up", ""),
     "a member whose end is not known counts as stopped": (
         counts.offer_state,
         " or (job.ending is None and membership_open(job, node))",
         "",
     ),
-    "sealing does not wait for members": (sealing.blocked, "or _awaits_member(job)", ""),
+    "sealing does not wait for members": (waits.wait_of, " or _awaits_member(job)", ""),
     "the timer of the last call runs while others are waited for": (
-        sealing.seal_due_at,
-        "blocked(job)",
-        "job.enough_at is None",
+        waits.wait_of,
+        "fails_at or job.hold_until_at",
+        "fails_at or (not lacks_offers and _seal_due_at(job, awaited_until_at)) or job.hold_until_at",
     ),
     "newcomers are seated before members": (
         seating._chosen,
@@ -153,7 +154,7 @@ BY_STORIES: dict[str, Mutation] = {
     "survivors get other ranks": (ranks.order, "rank < size", "rank < 0"),
     "grow=never grows": (growth.growth_due_at, "spec.grow is Grow.NEVER or ", ""),
     "a node with live workers is not busy": (counts.offer_state, "node.alive or ", ""),
-    "sealing does not wait for old workers": (sealing.blocked, "or job.counts.busy > 0", ""),
+    "sealing does not wait for old workers": (waits.wait_of, "if job.counts.busy:", "if False:"),
     "a late node is waited for again": (node_loss.give_up, ", offer_state=offer_state(job, node)", ""),
     "the loss of a done node breaks the round": (node_loss._remove_lost, "if missed and ", "if "),
     "a node is let in though others are done": (growth.has_room, " and round_.done == 0", ""),

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import pytest
 
 from rdzv.node.agent.membership.lease import WorkerLease
-from rendezvousd.core.membership import lease_math, sealing, worker_lease
+from rendezvousd.core.membership import lease_math, waits, worker_lease
 from rendezvousd.core.persistence import record_reader
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
@@ -91,7 +91,7 @@ BY_NODE: dict[str, Mutation] = {
 BY_DAEMON: dict[str, Mutation] = {
     "a bare lease": (lease_math.worker_bound_s, "(lease_s / (1 - CLOCK_RATE) + kill_s) * (1 + CLOCK_RATE)", "lease_s"),
     "killed workers are gone at once": (lease_math.worker_bound_s, " + kill_s", ""),
-    "no round waits for unreachable workers": (sealing.blocked, "or bool(job.unreachable_waits)", ""),
+    "no round waits for unreachable workers": (waits.wait_of, "elif job.unreachable_waits:", "elif False:"),
     "the silence of a lost node is counted twice": (
         worker_lease.wait_for_lost,
         "now - event.silent_s",

@@ -32,9 +32,9 @@ from rendezvousd.core.membership import (
     node_loss,
     ranks,
     recover,
-    sealing,
     seating,
     shape,
+    waits,
 )
 from rendezvousd.core.rescue import rescue
 from rendezvousd.core.scaling import drains
@@ -245,7 +245,7 @@ BUGS: dict[str, Bug] = {
         "learning = True",
     ),
     "no round waits for workers that end with their lease": _bug(
-        528, sealing.blocked, "or bool(job.unreachable_waits)", ""
+        528, waits.wait_of, "elif job.unreachable_waits:", "elif False:"
     ),
     "a member of another round counts as one of the learned round": _bug(
         2, recover.add_report, "report.worker_group.round_uid != recovery.uid", "False"
