@@ -35,6 +35,7 @@ job_records.py    those accounts in a user's state folder
 Texts:
 
 text.py           cuts and lists texts
+durations.py      durations for people
 stacks.py         Python stacks
 waits.py          what a stack shows that a worker waits for
 torch_errors.py   the patterns of torch's errors
@@ -63,7 +64,7 @@ The host:
 
 addresses.py      host names and addresses
 netlink.py        reads the kernel's tables
-tcp_sockets.py    the TCP sockets of this host, and their users
+tcp_sockets.py    the TCP sockets of this host, their users and their traffic
 cgroups.py        the cgroups of this process
 memory.py         the memory that is left
 memory_file.py    files in memory

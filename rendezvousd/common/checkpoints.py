@@ -12,7 +12,8 @@ from itertools import combinations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.text import age_text, one_line
+from rendezvousd.common.durations import age_text
+from rendezvousd.common.text import one_line
 
 KEPT = 20  # saves of a job
 SERIES_KEPT = 4  # of those that ranks have loaded

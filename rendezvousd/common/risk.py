@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 
 
 class Loss(Struct, frozen=True, kw_only=True):

@@ -1,6 +1,6 @@
-"""The TCP sockets of this host, and the users who have opened them. See sock_diag(7).
+"""The TCP sockets of this host, the users who have opened them, and the bytes that they have carried.
 
-psutil has no inodes, and does not know the owner of another user's socket.
+See sock_diag(7). psutil has no inodes, and does not know the owner of another user's socket.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 from typing import NamedTuple
 
 from rendezvousd.common import netlink
@@ -21,8 +22,10 @@ ESTABLISHED, LISTENING = 1, 10  # from net/tcp_states.h
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 _ALL = 0xFFFFFFFF
 _ENDS = struct.Struct("!HH16s16s")  # the beginning of inet_diag_sockid: both ports, both addresses
-_REQUEST = struct.Struct("=BBxxI36s4xII")  # inet_diag_req_v2: family, protocol, states, ends, cookie
+_REQUEST = struct.Struct("=BBBxI36s4xII")  # inet_diag_req_v2: family, protocol, extensions, states, ends, cookie
 _REPLY = struct.Struct("=BBxx36s24xII")  # inet_diag_msg: family, state, ends, uid, inode
+_INET_DIAG_INFO = 2
+_INFO = struct.Struct("=120xQQ")  # tcp_info: bytes acknowledged, bytes received
 
 
 class End(NamedTuple):
@@ -79,8 +82,33 @@ def other_listener(port: int) -> int | None:
     return min(uids - {os.geteuid(), ROOT}, default=None)
 
 
-def _request(family: int, ends: bytes) -> bytes:
-    return _REQUEST.pack(family, socket.IPPROTO_TCP, _ALL, ends, _ALL, _ALL)
+def carried_by(inodes: Collection[int]) -> dict[int, int]:
+    """Return the bytes in both directions, for those of these sockets that are TCP connections. Blocks."""
+    found: dict[int, int] = {}
+    for family in (socket.AF_INET, socket.AF_INET6) if inodes else ():
+        request = _request(family, b"", states=1 << ESTABLISHED, extensions=1 << (_INET_DIAG_INFO - 1))
+        with contextlib.suppress(OSError, struct.error):  # a sandbox may lack this interface
+            for _, body in netlink.dump(_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, request):
+                *_, inode = _REPLY.unpack_from(body)
+                if inode in inodes and (info := netlink.attributes(body[_REPLY.size :]).get(_INET_DIAG_INFO)):
+                    found[inode] = sum(_INFO.unpack_from(info))
+    return found
+
+
+def sockets_of(pid: int) -> set[int]:
+    """Return the inodes of the sockets that a process has open. Blocks."""
+    inodes = set()
+    with contextlib.suppress(OSError):  # it has ended
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                target = os.readlink(descriptor)
+                if target.startswith("socket:["):
+                    inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
+    return inodes
+
+
+def _request(family: int, ends: bytes, *, states: int = _ALL, extensions: int = 0) -> bytes:
+    return _REQUEST.pack(family, socket.IPPROTO_TCP, extensions, states, ends, _ALL, _ALL)
 
 
 def _of_reply(body: bytes) -> TcpSocket:

@@ -102,14 +102,6 @@ def size_text(count: float) -> str:
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
 
 
-def age_text(seconds: float) -> str:
-    """Return a rough time for people, in the largest unit of which it has two."""
-    for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{seconds / unit_s:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
-
-
 def snapshots(in_memory: int, in_folder: int) -> str:
     """Return the steps to which the death of a worker, and of a host, would take a sharded model back."""
     memory, folder = (f"step {it}" if it else "none" for it in (in_memory, in_folder))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
 
@@ -26,22 +28,40 @@ def write_whole(
     file gets the owner and the mode of an existing one.
     """
     new = path.with_name(f"{path.name}.{os.urandom(4).hex()}.new")
+    with (
+        replacing(path, new, may_replace=may_replace),
+        open(new, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file,
+    ):
+        if keeps_access:
+            _copy_access(path, file.fileno())
+        file.write(content)
+        if is_durable:
+            file.flush()
+            os.fsync(file.fileno())
+
+
+@contextlib.contextmanager
+def replacing(path: Path, new: Path, *, may_replace: bool = True) -> Iterator[None]:
+    """Rename the file or folder `new` to `path` after the block that writes it. After any exception, `path` is as
+    before, and `new` is removed."""
     try:
-        with open(new, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            if keeps_access:
-                _copy_access(path, file.fileno())
-            file.write(content)
-            if is_durable:
-                file.flush()
-                os.fsync(file.fileno())
+        yield
         if may_replace:
             new.replace(path)
         else:
             _rename_if_missing(new, path)
     except BaseException:
         with contextlib.suppress(OSError):
-            new.unlink()
+            remove(new)
         raise
+
+
+def remove(path: Path) -> None:
+    """Remove a file, a link or a whole folder, if there is one."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def _copy_access(path: Path, descriptor: int) -> None:

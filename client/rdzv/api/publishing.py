@@ -18,6 +18,8 @@ from functools import cache
 from pathlib import Path
 from typing import Protocol
 
+from rendezvousd.common.whole_files import replacing
+
 ABANDONED_S = 3600.0  # without a write
 
 
@@ -100,14 +102,14 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
     folder.mkdir()
     try:
         _remove_abandoned(target, folder.stat().st_mtime)
-        yield (temporary := folder / target.name)
-        if not temporary.exists():
-            raise FileNotFoundError(f"rdzv.publish: the block has not written {temporary}")
-        for written in (*temporary.rglob("*"), temporary):
-            flush(written)
-        confirm()
-        keep_modes(target, temporary)
-        temporary.replace(target)
+        with replacing(target, temporary := folder / target.name):
+            yield temporary
+            if not temporary.exists():
+                raise FileNotFoundError(f"rdzv.publish: the block has not written {temporary}")
+            for written in (*temporary.rglob("*"), temporary):
+                flush(written)
+            confirm()
+            keep_modes(target, temporary)
         flush(target.parent)
     finally:
         shutil.rmtree(folder, ignore_errors=True)

@@ -17,7 +17,6 @@ diagnosis.py     why a job or a node is in its state, and what to do about it; p
 job_store.py     `rdzvctl store`
 archive.py       `rdzvctl diagnose`
 printer.py       tables and texts on a terminal, plain when piped, or JSON
-durations.py     durations for people
 
 `rdzvctl rescues` is in rdzv.rescue.saved.
 """

@@ -10,7 +10,8 @@ from rdzv.operator import records
 from rdzv.operator.client import Client
 from rdzv.operator.failures import Denied
 from rdzv.operator.records import Event, Job
-from rendezvousd.common.text import age_text, error_line
+from rendezvousd.common.durations import age_text
+from rendezvousd.common.text import error_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 

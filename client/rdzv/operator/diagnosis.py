@@ -12,11 +12,11 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Heading, remedy
 from rendezvousd.common.alert_kinds import BAD_NODE, SERVICE_STATE, STALL, WAIT
+from rendezvousd.common.durations import duration
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.text import first_few, listed

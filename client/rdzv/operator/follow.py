@@ -16,7 +16,6 @@ from rdzv.operator import records
 from rdzv.operator.accounts import all_accounts, read_accounts
 from rdzv.operator.client import RETRY_S, Client, Disconnected
 from rdzv.operator.diagnosis import Facts, why_job
-from rdzv.operator.durations import duration
 from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.node_table import node_table
 from rdzv.operator.printer import STYLES, Printer, fitted
@@ -24,6 +23,7 @@ from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import paragraph
 from rdzv.operator.show import get_job, last_events, last_job, not_found, read_events, summary
 from rdzv.operator.topics import Heading
+from rendezvousd.common.durations import duration
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.text import one_line
 from rendezvousd.v1 import rendezvous_pb2 as pb

@@ -3,9 +3,9 @@ save"."""
 
 from __future__ import annotations
 
-from rdzv.operator.durations import duration
 from rdzv.operator.records import Job
 from rendezvousd.common.checkpoints import comes_too_late
+from rendezvousd.common.durations import duration
 
 
 def of_stop(job: Job, grace_s: float) -> str:

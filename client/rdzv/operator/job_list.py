@@ -9,10 +9,10 @@ from fnmatch import fnmatchcase
 
 from rdzv.operator.accounts import all_accounts, outcome_of, read_accounts
 from rdzv.operator.client import Client
-from rdzv.operator.durations import duration
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Job
 from rdzv.operator.show import NAMES_MAX, list_jobs, span
+from rendezvousd.common.durations import duration
 from rendezvousd.common.text import listed
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rdzv.operator.durations import duration
 from rdzv.operator.records import Job, Node, Risk
 from rendezvousd.common.checkpoints import describe
+from rendezvousd.common.durations import duration
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
 from rendezvousd.common.text import snapshots

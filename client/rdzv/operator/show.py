@@ -12,13 +12,13 @@ from rdzv.operator import records
 from rdzv.operator.accounts import outcome_of, read_accounts
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
-from rdzv.operator.durations import duration
 from rdzv.operator.failures import CtlError, Denied, ExitCode
 from rdzv.operator.node_table import node_table, training
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Heading
 from rendezvousd.common.command_line import closest
+from rendezvousd.common.durations import duration
 from rendezvousd.common.explanations import About, about, not_yours
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed, upper_bound

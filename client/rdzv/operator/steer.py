@@ -10,12 +10,12 @@ from argparse import Namespace
 
 from rdzv.operator import forecast
 from rdzv.operator.client import Client
-from rdzv.operator.durations import duration
 from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
 from rdzv.operator.records import Job, Node
 from rdzv.operator.show import get_job, jobs_with_nodes, missing
+from rendezvousd.common.durations import duration
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import unescaped_path

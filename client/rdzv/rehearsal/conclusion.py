@@ -24,7 +24,3 @@ def unfinished(why: str) -> Conclusion:
 
 def broken(cause: str, *, has_restarted: bool) -> Conclusion:
     return failed(f"the job broke {'after' if has_restarted else 'before'} the planned restart: {cause}")
-
-
-def duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.1f} ms"

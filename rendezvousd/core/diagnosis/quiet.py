@@ -6,9 +6,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from rendezvousd.common.alert_kinds import NO_FIRST_STEP, SERVICE_STATE
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.common.stacks import differing_frames
-from rendezvousd.common.text import age_text, first_few
+from rendezvousd.common.text import first_few
 from rendezvousd.common.vitals import Quiet
 from rendezvousd.common.waits import BEYOND_RESTART, PEERS
 from rendezvousd.core.diagnosis import alerts

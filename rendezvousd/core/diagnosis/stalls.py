@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rendezvousd.common.alert_kinds import LONG_PAUSE, SERVICE_STATE, STALL, STALL_OVER, WAIT
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.model import WorkerEvidence
-from rendezvousd.common.text import age_text
 from rendezvousd.common.vitals import Stall
 from rendezvousd.core.diagnosis import alerts, quiet
 from rendezvousd.core.diagnosis.hang_culprit import TRACED

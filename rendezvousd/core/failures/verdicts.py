@@ -8,8 +8,8 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.model import PROBED
-from rendezvousd.common.text import age_text
 from rendezvousd.common.verdicts import LONG_ROUND_S, Resume, RoundVerdict, has_trained
 from rendezvousd.core.failures import bad_hosts, outages, typos
 from rendezvousd.core.failures.culprits import error_in, has_own_rule, is_stranded, recap_of, to_blame

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from rendezvousd.common.text import NAMES_MAX, age_text, listed
+from rendezvousd.common.durations import age_text
+from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.common.text_tags import OF_COMMANDS, OF_SUBMISSIONS
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.command import first_difference

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.services import ServiceState
-from rendezvousd.common.text import age_text
 from rendezvousd.core.job import Job
 from rendezvousd.core.membership.state import Seat
 from rendezvousd.core.round import Round

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.model import Tally
-from rendezvousd.common.text import age_text
 
 SHARE_MIN = 0.005  # of a job's time
 HOUR_S = 3600.0

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from heapq import nsmallest
 
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome
-from rendezvousd.common.text import NAMES_MAX, age_text, first_few, listed
+from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.core.failures import giving_up, health, silence, verdicts
 from rendezvousd.core.identity import programs
 from rendezvousd.core.job import Job

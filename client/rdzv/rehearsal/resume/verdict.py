@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from rdzv.rehearsal.conclusion import SHOWN, Conclusion, duration, failed, unfinished
+from rdzv.rehearsal.conclusion import SHOWN, Conclusion, failed, unfinished
 from rdzv.rehearsal.records import COMPARED
 from rdzv.rehearsal.resume.losses import Blur, Loss
 from rendezvousd.common.checkpoints import Checkpoint
+from rendezvousd.common.durations import fine_duration
 from rendezvousd.common.text import listed, size_text
 
 _LOST = {
@@ -169,13 +170,14 @@ def refused(reason: str) -> Conclusion:
 
 
 def of_save(seconds: float, size: int) -> str:
-    return f"a save takes {duration(seconds)}, and has {size_text(size)}"
+    return f"a save takes {fine_duration(seconds)}, and has {size_text(size)}"
 
 
 def of_restart(stop_s: float, start_s: float, step_s: float) -> str:
+    whole, stop, start, step = map(fine_duration, (stop_s + start_s + step_s, stop_s, start_s, step_s))
     return (
-        f"a restart takes {duration(stop_s + start_s + step_s)}: {duration(stop_s)} until the new workers start, "
-        f"{duration(start_s)} for the script's set-up and load, and {duration(step_s)} until its first update"
+        f"a restart takes {whole}: {stop} until the new workers start, {start} for the script's set-up and load, and "
+        f"{step} until its first update"
     )
 
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 
 from rdzv.rescue.worker import messages
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.risk import Loss, Risk, loss_text
-from rendezvousd.common.text import age_text
 
 USUAL_STEPS = 2  # the promise, until a message has one
 LATE_STEPS = 2  # the message about a snapshot may come this many steps after it

@@ -24,8 +24,9 @@ from rdzv.rescue.saved.export import export as write_export
 from rdzv.rescue.saved.listing import Missing, Rescue
 from rdzv.rescue.storage.core.retention import DEAD_S
 from rdzv.state.errors import Refused
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.manual import page_path
-from rendezvousd.common.text import age_text, listed, one_line, size_text
+from rendezvousd.common.text import listed, one_line, size_text
 
 COLUMNS = ("STEP", "AGE", "SIZE", "WHOLE", "RUN ID", "STATE", "TO CONTINUE", "COMMAND")
 IN_USE = f"its job still trains. A job that was killed counts as stopped after {age_text(DEAD_S)}"

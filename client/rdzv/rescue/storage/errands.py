@@ -12,8 +12,8 @@ from rdzv.compat.swallowed import suppress
 from rdzv.rescue.storage import keeping
 from rdzv.rescue.storage.places import privacy
 from rdzv.rescue.storage.places.files import Files
-from rdzv.rescue.storage.places.folder import Damaged, Folder, parse, remove
-from rendezvousd.common.whole_files import write_whole
+from rdzv.rescue.storage.places.folder import Damaged, Folder, parse
+from rendezvousd.common.whole_files import remove, write_whole
 
 
 class _Errand(Struct, frozen=True, tag=True):

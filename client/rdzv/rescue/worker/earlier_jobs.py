@@ -14,7 +14,7 @@ from rdzv.rescue.storage.places.folder import Folder, stamp_of
 from rdzv.rescue.storage.places.place import within
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.state.errors import Refused
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 
 SEARCH_S = 3.0  # all ranks wait for what is only a hint
 

@@ -15,11 +15,11 @@ from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
 from rdzv.operator.command_line import parse, parser
-from rdzv.operator.durations import duration
 from rdzv.operator.failures import CtlError, ExitCode
 from rdzv.operator.printer import Printer, fitted
 from rdzv.operator.topics import CAUSES, REMEDIES, Heading, remedy
 from rdzv.rescue.saved.listing import Rescue
+from rendezvousd.common.durations import age_text, duration, fine_duration
 from rendezvousd.common.values import parse_duration
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.paths import ROOT
@@ -138,6 +138,14 @@ def test_a_leader_that_only_other_hosts_reach_is_named() -> None:
 def test_durations() -> None:
     shown = [duration(seconds) for seconds in (0.42, 45, 250, 11520, 7200, 190000)]
     assert shown == ["0.4 s", "45 s", "4 min", "3 h 12 min", "2 h", "2 d 4 h"]
+    assert [age_text(seconds) for seconds in (-1, 119, 5400, 11520, 259200)] == [
+        "0 s",
+        "119 s",
+        "90 min",
+        "3 h",
+        "3 days",
+    ]
+    assert [fine_duration(seconds) for seconds in (0.0125, 1.25, 300)] == ["12.5 ms", "1.25 s", "300.00 s"]
     assert [parse_duration(text) for text in ("90", "90s", "1.5 min", "2h", "1d")] == [90, 90, 90, 7200, 86400]
     for text in ("", "s", "-1", "nan", "inf", "1 week"):
         with pytest.raises(ValueError, match=f"'{text}'"):

@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.host_memory import host_memory
-from rendezvousd.common.text import age_text, size_text
+from rendezvousd.common.text import size_text
 
 SAMPLE_S = 5.0
 PARTS = 6  # of a window. Each must have less free memory than the one before

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.orders import Exit
 from rdzv.node.cli.options import Options
+from rendezvousd.common.durations import age_text
 from rendezvousd.common.redaction import HIDDEN
-from rendezvousd.common.text import age_text, exception_at, first_few, headline, listed
+from rendezvousd.common.text import exception_at, first_few, headline, listed
 
 CAUSES_MAX = 8
 USEFUL = ("training", "in phases")  # phases are the script's evaluations and checkpoints

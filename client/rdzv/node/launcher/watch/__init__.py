@@ -6,7 +6,6 @@ printed_steps.py  counts steps in their output, for `--progress=output`
 sampler.py        collects their signs of life
 pauses.py         looks at a worker that pauses
 traffic.py        counts the bytes that it reads and writes
-tcp_bytes.py      asks the kernel for the bytes of its connections
 alerts.py         reports long quiet times, lost steps and NaN
 speeds.py         measures how each worker spends its steps
 leaks.py          samples the node's free memory

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
-from rdzv.node.launcher.watch import tcp_bytes
+from rendezvousd.common import tcp_sockets
 
 LOADER_NAME = "pt_data_worker"
 UPLOAD_BYTES = 8 << 10  # on one connection between two looks
@@ -89,10 +89,10 @@ class Traffic:
 
     def _newly_carried(self, children: list[int]) -> int:
         """Return the bytes of their connections since the last call. Inherited ones belong to the worker."""
-        sockets = {inode for child in children for inode in tcp_bytes.sockets_of(child)}
-        own = tcp_bytes.sockets_of(self._pid)
+        sockets = {inode for child in children for inode in tcp_sockets.sockets_of(child)}
+        own = tcp_sockets.sockets_of(self._pid)
         before = self._carried
-        self._carried = tcp_bytes.carried_by(sockets | own if self._own_tcp else sockets - own)
+        self._carried = tcp_sockets.carried_by(sockets | own if self._own_tcp else sockets - own)
         gains = {inode: count - before.get(inode, count) for inode, count in self._carried.items()}
         return sum(gain for inode, gain in gains.items() if inode not in own or gain >= UPLOAD_BYTES)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from statistics import median
 
 from rdzv.rehearsal.comparison import Difference
-from rdzv.rehearsal.conclusion import SHOWN, Conclusion, duration, failed, unfinished
+from rdzv.rehearsal.conclusion import SHOWN, Conclusion, failed, unfinished
 from rdzv.rehearsal.records import COMPARED, LENGTH
 from rdzv.rescue.storage.core.retention import Medium
 from rdzv.rescue.worker.budget import spent
@@ -17,6 +17,7 @@ from rdzv.rescue.worker.budget.spent import Spent
 from rdzv.rescue.worker.rehearsal import GAP, RESUME
 from rdzv.rescue.worker.rehearsal.records import BATCHES, Take
 from rdzv.rescue.worker.stores.slots import cover
+from rendezvousd.common.durations import fine_duration
 from rendezvousd.common.text import listed, size_text
 from rendezvousd.common.text_tags import STEPPING_ASIDE
 
@@ -187,10 +188,10 @@ def of_cover(then: Take, *, has_bucket: bool) -> list[str]:
 def costs(then: Take, now: Take, killed_at: float) -> str:
     """The first times of a round include its start."""
     followed = then.followed_s[2:] or then.followed_s[1:] or then.alone_s
-    step, alone = (duration(then.updates * median(it)) for it in (followed, then.alone_s))
+    step, alone = (fine_duration(then.updates * median(it)) for it in (followed, then.alone_s))
     return (
-        f"a step takes {step} with --rescue and {alone} without; a rescue takes {duration(then.save_s)}, "
-        f"and a restart {duration(now.moments[0].at - killed_at)} until the next update"
+        f"a step takes {step} with --rescue and {alone} without; a rescue takes {fine_duration(then.save_s)}, "
+        f"and a restart {fine_duration(now.moments[0].at - killed_at)} until the next update"
     )
 
 
@@ -208,7 +209,7 @@ def budget(rounds: Sequence[Sequence[Spent]], factor: int) -> list[str]:
         "a loader process": (max((it[0] for it in loaders), default=None), spent.LOADER_S),
     }
     texts = {
-        name: "not seen" if seconds is None else f"{duration(seconds)} (budget {duration(factor * limit)})"
+        name: "not seen" if seconds is None else f"{fine_duration(seconds)} (budget {fine_duration(factor * limit)})"
         for name, (seconds, limit) in figures.items()
     }
     if loaders:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rdzv.rescue.storage.core.entries import Doubt
 from rdzv.rescue.storage.core.recognition import Match
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 
 PATIENCE_MIN_S = 120.0
 PAUSE_SHARE = 0.25  # of the wait so far

@@ -37,7 +37,7 @@ from rdzv.rescue.worker import job
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import size_text
-from rendezvousd.common.whole_files import write_whole
+from rendezvousd.common.whole_files import replacing, write_whole
 
 ENDING = ".shards"
 SPARE = "spare"
@@ -142,25 +142,21 @@ class Files:
         privacy.make(self.path.parent)
         target.parent.mkdir(parents=True, exist_ok=True)
         temporary = target.with_suffix(f".{job.tag_of(job.present().launcher)}{secrets.token_hex(4)}.tmp")
-        try:
-            with temporary.open("wb") as file:
-                checksum = 0
-                file.seek(HEAD)
-                for chunk in _body(slot.fd, shard):
-                    checksum = zlib.crc32(chunk, checksum)
-                    file.write(chunk)
-                    on_progress()
-                if slot.label() != shard:
-                    raise Refused("its slot has been overwritten")
-                file.seek(0)
-                file.write(label.encode(replace(shard, checksum=checksum)))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(target)
-            flush(target.parent)
-            flush(self.path)
-        finally:
-            temporary.unlink(missing_ok=True)
+        with replacing(target, temporary), temporary.open("wb") as file:
+            checksum = 0
+            file.seek(HEAD)
+            for chunk in _body(slot.fd, shard):
+                checksum = zlib.crc32(chunk, checksum)
+                file.write(chunk)
+                on_progress()
+            if slot.label() != shard:
+                raise Refused("its slot has been overwritten")
+            file.seek(0)
+            file.write(label.encode(replace(shard, checksum=checksum)))
+            file.flush()
+            os.fsync(file.fileno())
+        flush(target.parent)
+        flush(self.path)
 
     def add_records(self, shard: Label, records: Mapping[str, bytes]) -> None:
         """Keep records of steps with a snapshot, unless it has been removed. Raises OSError."""

@@ -36,7 +36,6 @@ import fnmatch
 import glob
 import json
 import os
-import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
@@ -52,7 +51,7 @@ from rdzv.rescue.storage.places import moves, privacy
 from rdzv.rescue.storage.places.place import ABSENT, may_pass, names_in, status_of
 from rdzv.rescue.worker import job
 from rdzv.state.errors import Hopeless, Refused
-from rendezvousd.common.whole_files import write_whole
+from rendezvousd.common.whole_files import remove, write_whole
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -364,10 +363,3 @@ def _set_aside(target: Path, aside: Path) -> None:
         except OSError:
             log_swallowed()
             target.rename(aside)
-
-
-def remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path, ignore_errors=True)
-    else:
-        path.unlink(missing_ok=True)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from rdzv.bare import proc_tree
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.identity.record import Record
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 
 POLL_S = 1.0  # between two readings of the helpers' clocks
 LEAST_S = 2.0  # a shorter reading gets no line

@@ -10,13 +10,12 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
-from rdzv.compat.swallowed import suppress
 from rdzv.rescue.storage.core.retention import room_needed
 from rdzv.rescue.storage.places import place, quota
-from rdzv.rescue.storage.places.folder import remove
 from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable
 from rendezvousd.common.threads import settle
+from rendezvousd.common.whole_files import remove, replacing
 
 CHUNK_BYTES = 16 << 20
 
@@ -30,13 +29,9 @@ def require_room(target: Path, size: int, subject: str) -> None:
 def publish(target: Path, write: Callable[[Path], None]) -> None:
     """Replace `target` with the file or folder that `write` makes, all at once. After an exception it is as before."""
     temporary = target.with_name(f"{target.name}.{exchange.rank()}.new")
-    try:
+    with replacing(target, temporary):
         remove(temporary)  # of a writer that was killed
         write(temporary)
-        temporary.replace(target)
-    finally:
-        with suppress(OSError):
-            remove(temporary)
 
 
 class Copier:

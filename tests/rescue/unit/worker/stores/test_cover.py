@@ -9,7 +9,7 @@ import pytest
 from rdzv.rescue.storage.core.retention import Medium
 from rdzv.rescue.worker.stores.slots import cover, pace
 from rdzv.rescue.worker.stores.slots.plan import Plan
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 from tests.support.paths import ROOT
 
 GIB = 1 << 30

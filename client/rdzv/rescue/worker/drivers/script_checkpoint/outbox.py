@@ -18,13 +18,14 @@ import torch.distributed as dist
 
 from rdzv.api.publishing import flush
 from rdzv.compat.group_timeouts import OURS
-from rdzv.rescue.storage.places.folder import NO_PLACE, Folder, remove
+from rdzv.rescue.storage.places.folder import NO_PLACE, Folder
 from rdzv.rescue.storage.recalling import record_of, seeker_of
 from rdzv.rescue.worker import job, launcher_link, messages
 from rdzv.rescue.worker.files import places
 from rdzv.rescue.worker.identity import fingerprints
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.whole_files import remove
 
 T = TypeVar("T")
 

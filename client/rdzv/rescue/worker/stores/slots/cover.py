@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from rdzv.rescue.storage.core.copying import storage_outlives_host
 from rdzv.rescue.storage.core.retention import SPARED_CHECKPOINTS, Medium
 from rdzv.rescue.worker.stores.slots import pace
-from rendezvousd.common.text import age_text, size_text
+from rendezvousd.common.durations import age_text
+from rendezvousd.common.text import size_text
 
 LARGE_BYTES = 10**9  # a smaller state gets no line
 WRITE_BYTES_A_S = 2e9  # assumed of a node's disk, of its uploads, and of a shared folder as a whole

@@ -19,7 +19,7 @@ from rdzv.rescue.worker.stores.slots.step_times import StepTimes, core_times
 from rdzv.rescue.worker.stores.slots.writes import require_finite
 from rdzv.state import meanwhile
 from rdzv.state.errors import reason
-from rendezvousd.common.text import age_text
+from rendezvousd.common.durations import age_text
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
 SIDES = 2  # a node also receives a shard, which takes about the CPU time of sending one

@@ -112,8 +112,11 @@ class Voter:
     def request(self, boundaries: range) -> None:
         """See `with_request`. Unlike the other calls, it may come while `fill` runs in another thread."""
         self.plan = with_request(self.plan, boundaries)
-        for ticket in self._outcomes.copy().keys() - self.plan.tickets:
-            del self._outcomes[ticket]
+        self._prune_outcomes(self.plan)
+
+    def _prune_outcomes(self, plan: Plan) -> None:
+        for ticket in self._outcomes.copy().keys() - plan.tickets:
+            self._outcomes.pop(ticket, None)
 
     def fill(
         self,
@@ -314,7 +317,7 @@ class Voter:
             self.shelf.free()
             self.shelf.limit(plan.slot_count)
             self._outcomes.clear()
-        self._outcomes = {ticket: it for ticket, it in self._outcomes.copy().items() if ticket in plan.tickets}
+        self._prune_outcomes(plan)
         if decision.has_saved and before.whole is not None and before.whole.boundary:
             self._previous = before.whole.boundary
         kept = {ticket.boundary for ticket in self._outcomes.copy()} | {snapshot.boundary for snapshot in plan.pinned()}

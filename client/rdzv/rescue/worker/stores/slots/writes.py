@@ -30,7 +30,8 @@ from rdzv.rescue.worker.stores.slots.plan import Sender
 from rdzv.rescue.worker.stores.slots.step_times import core_times
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, reason
-from rendezvousd.common.text import age_text, size_text
+from rendezvousd.common.durations import age_text
+from rendezvousd.common.text import size_text
 
 OVERDUE_FACTOR = 3
 
