@@ -46,4 +46,28 @@ own_errors.py     tells a bug of the restore from other errors
 job.py            what the launcher knows of the job
 launcher_link.py  the socket to the launcher, and the lines for a script that no driver follows
 messages.py       the records that a worker sends there
+
+All that changes in the script's process
+----------------------------------------
+These only observe:
+- An audit hook sees which files the script opens, moves, removes and lists. No content is read.
+- In a training, `torch.save`, safetensors, NumPy's `save` functions and `shutil.copyfile` are wrapped. So are the
+  functions of `os` that make, move or remove files, `Thread.start` and `ThreadPoolExecutor.submit`. In other threads,
+  an error handler of `shutil.rmtree` gets the unwrapped `os.rmdir`.
+- `Module.train`, `Module.__call__`, `state_dict`, `backward` and `GradScaler.step` are wrapped. Optimizers get hooks.
+- The objects that the loop's variables or the trainer refer to are read, and the heap is searched for a few types.
+
+These act in each round, beside those in docs/rescue/rules.md:
+- `Trainer.train`, `Trainer.fit`, torchtitan's load, and some of their private methods are wrapped. So are private
+  methods of the DataLoader, and `__iter__` of the script's data sets.
+- A save of weights with NaN is held. A replica of DDP that differs gets the weights of the majority.
+- With `rdzv.rescue_point()`, the script's checkpoint is replaced, and some loads are served from memory.
+
+These act only in a resume:
+- Hooks that the training had removed from layers are removed. A flag that the handler of SIGTERM had set is cleared.
+- Streams are read again, and their counters are assigned.
+- A `torch.save` at the top of the epoch is skipped if its file is unchanged. Variables that those lines set get the
+  values from their first run.
+- `os.remove`, `os.unlink`, `os.rmdir`, `shutil.rmtree`, `os.mkdir`, `os.link` and `os.symlink` raise no error for a
+  change that the same step has made before.
 """
