@@ -1,4 +1,7 @@
-"""How many nodes the next round can have, and its sealing (Started nodes). waits.py decides when."""
+"""How many nodes the next round can have, and its sealing (Started nodes).
+
+waits.py decides when.
+"""
 
 from __future__ import annotations
 
