@@ -18,7 +18,3 @@ def audit_with(function: Callable[[str, Any], object] = slice) -> None:
     """Give all audit events to this function, in the place of an earlier one. A hook cannot be removed, and each `id()`
     calls it. So the default is an idle C function."""
     _audit_hook().__setstate__((function, (), None, None))
-
-
-def is_installed() -> bool:
-    return bool(_audit_hook.cache_info().currsize)

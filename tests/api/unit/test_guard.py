@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from rdzv.api.checkpoints import guard
-from rdzv.compat import audit
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page.layout import GUARDED, PATH, Word
 
@@ -47,7 +46,7 @@ def guarded(tmp_path, monkeypatch):
     monkeypatch.setattr(guard, "_guards", [])
     guard.watch()
     yield
-    audit.audit_with()
+    guard.file_events.drop(guard._audit)
     pages.close()
 
 

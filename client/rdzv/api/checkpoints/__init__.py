@@ -11,7 +11,7 @@ listing.py      lists and reads what may be a save, for the rule
 latest.py       chooses among the checkpoints of a directory
 record.py       the saves of all jobs of a directory, in a file beside it
 observer.py     reports each call that saves or loads to the launcher
-file_events.py  shares Python's audit events between the observer and the guard
+file_events.py  shares Python's audit events among all that listen to them
 written.py      follows the files of those calls through their renames, for the rule
 guard.py        keeps a round that has not resumed from overwriting them
 placeholder.py  a folder that stands for a snapshot in memory

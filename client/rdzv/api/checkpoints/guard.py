@@ -123,7 +123,7 @@ def watch() -> None:
 
 def add(guard: Guard) -> None:
     _guards.append(guard)
-    file_events.listen(_audit)
+    file_events.listen(_audit, file_events.CHANGES | file_events.PROGRAMS)
 
 
 def is_active() -> bool:
@@ -151,7 +151,7 @@ def note_read(path: str) -> None:
 def _audit(name: str, args: tuple[Any, ...]) -> None:
     if getattr(_comparing, "is_on", False) or not is_active():
         return
-    if name in ("subprocess.Popen", "os.system"):
+    if name in file_events.PROGRAMS:
         _before_program(args[name == "subprocess.Popen"])
         return
     with contextlib.suppress(OSError, TypeError, ValueError):  # a descriptor, or a path that the call itself refuses

@@ -89,7 +89,7 @@ class _Save:
 
 def follow_training(_optimizer: object = None) -> None:
     """Begin to follow saves into buffers, and to note the step at which a thread gets its work. This is called when the
-    script makes an optimizer, but not under `--rescue`, which needs the only hook for audit events."""
+    script makes an optimizer, but not under `--rescue`, which follows these by itself."""
     _Buffer.is_followed = True
     hand_over.follow(_stamp)
 
@@ -137,7 +137,7 @@ class _Buffer:
         if error is None and (target := self._target()) is not None:
             self._size, self._until = target.tell(), time.monotonic() + BUFFER_S
             _Buffer.last = self
-            file_events.listen(_after_buffer)
+            file_events.listen(_after_buffer, file_events.CHANGES)
 
     def note(self, name: str, args: tuple[Any, ...]) -> None:
         if time.monotonic() > self._until:

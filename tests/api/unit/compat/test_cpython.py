@@ -221,9 +221,9 @@ def test_an_audit_hook_can_be_switched_off():
     ended = python(
         "import sys; from rdzv.compat import audit; seen = []\n"
         "audit.audit_with(lambda event, _: seen.append(event)); sys.audit('on'); audit.audit_with(); sys.audit('off')\n"
-        "print('on' in seen, 'off' in seen, audit.is_installed())"
+        "print('on' in seen, 'off' in seen)"
     )
-    assert ended.stdout == "True False True\n"
+    assert ended.stdout == "True False\n"
 
 
 def test_the_private_names_of_the_standard_library():

@@ -23,6 +23,13 @@ def _with_alerts(monkeypatch):
     monkeypatch.setattr(launcher_link, "_is_wanted", lambda _: True)
 
 
+@pytest.fixture(autouse=True, params=["unchecked", "checked"])
+def _with_late_checks(request):
+    """The check of unsaved steps, which a job has by default, listens to audit events too."""
+    if request.param == "checked":
+        request.getfixturevalue("gradients")
+
+
 class Saver:
     """Hands a write to a thread in some steps. That of the step `stuck` stops at `place`, until the test is over."""
 

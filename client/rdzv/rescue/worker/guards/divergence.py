@@ -13,7 +13,8 @@ from typing import Any
 
 import torch
 
-from rdzv.compat import audit, frames, library_private
+from rdzv.api.checkpoints import file_events
+from rdzv.compat import frames, library_private
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.guards import last_weights, late_checks
 from rdzv.rescue.worker.process import file_calls, repeated_files
@@ -27,6 +28,7 @@ _HOOKS = (
     __name__,
     AllThreadHooks.__module__,
     file_calls.__name__,
+    file_events.__name__,
     repeated_files.__name__,
     "rdzv.rescue.worker.script_files",
 )
@@ -68,7 +70,7 @@ class Divergence:
             launcher_link.alert(GRADIENTS, f"{text}; the job fails if it saves the result, or only goes on with it")
         if not self._until[0]:
             self._until = step + STEPS_MAX, time.monotonic() + SECONDS_MAX
-            audit.audit_with(self._before_event)
+            file_events.listen(self._before_event, file_events.CHANGES | {"os.mkdir"})
         self._was_left_bad = True
         self._weights.update({id(it): it for it in weights if not _is_mask(it)})
         if step > self._until[0] or time.monotonic() > self._until[1]:
@@ -85,7 +87,7 @@ class Divergence:
         """The script may write the results of a trial from now on."""
         if self._until[0]:
             self._until, self._was_left_bad = (0, 0.0), self._is_bad()
-            audit.audit_with()
+            file_events.drop(self._before_event)
 
     def _is_bad(self) -> bool:
         return not finite.are_finite(list(self._weights.values()))

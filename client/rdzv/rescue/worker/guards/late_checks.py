@@ -18,18 +18,16 @@ from typing import Any, Protocol
 import torch
 from torch.nn import Module
 
-from rdzv.compat import audit, loaded_torch, torch_private
+from rdzv.api.checkpoints import file_events
+from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.worker.torch_hooks import AllThreadHooks
 from rdzv.state import finite
 
-_DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
-_OF_FILES = _DESTROYING | {"open"}
-
 
 def destroys(event: str, args: tuple[Any, ...]) -> bool:
     """Return whether an audit event may replace a file."""
-    return event in _DESTROYING or bool(event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL))
+    return bool(args[2] & (os.O_TRUNC | os.O_EXCL)) if event == "open" else event in file_events.CHANGES
 
 
 class Check(Protocol):
@@ -43,9 +41,7 @@ class LateChecks:
         self.open: dict[Check, Callable[[], None]] = {}  # with what refuses each
         self._hooks = AllThreadHooks(stack)
         self._thread = os.getpid(), threading.get_ident()
-        self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
         self._before_write = torch.compiler.disable(self._settle_here)
-        loaded_torch.never_compile(self._before_event)
         stack.callback(self._close)
         stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
 
@@ -55,7 +51,7 @@ class LateChecks:
         self._hooks.before(Module, "eval", self._settle_here)
         self._hooks.before(Module, "state_dict", self._before_state_dict)
         self._hooks.before(torch, "save", self._before_save)
-        audit.audit_with(self._audit)
+        file_events.listen(self._before_event, file_events.CHANGES)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
             self._hooks.before(safetensors, "serialize_file", self._before_use)
 
@@ -66,7 +62,7 @@ class LateChecks:
         """
         if self.open and not (finite.is_capturing() or torch.jit.is_tracing()):
             if self._is_here():  # another thread could undo the next `add`
-                audit.audit_with()
+                file_events.drop(self._before_event)
             for check, refuse in self.open.copy().items():
                 with torch_private.without_dispatch_modes():
                     is_finite = check.is_finite()
@@ -92,7 +88,7 @@ class LateChecks:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if event in _OF_FILES and destroys(event, args):  # each hash of a tensor comes here, by its `id()`
+        if destroys(event, args):
             self._before_write()
 
     def _settle_here(self, /, *_: object, **__: object) -> None:
@@ -102,5 +98,4 @@ class LateChecks:
     def _close(self) -> None:
         with suppress(RuntimeError):  # an error of CUDA has ended the training, and nothing can be saved
             self.settle()
-        if audit.is_installed():  # another thread may have read the last result
-            audit.audit_with()
+        file_events.drop(self._before_event)  # another thread may have read the last result

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from rdzv.compat import audit, loaded_torch
+from rdzv.api.checkpoints import file_events as audited
 from rdzv.compat.swallowed import suppress
 
 
@@ -31,10 +31,7 @@ class Event(enum.Enum):
 
 Listener = Callable[[Event, str], None]  # gets the path as the script has given it, before the call runs
 
-_LISTING = ("os.listdir", "os.scandir")
-_AUDITED = frozenset(
-    ("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree", "mmap.__new__", *_LISTING)
-)
+_AUDITED = audited.CHANGES | audited.LISTINGS | {"os.mkdir", "mmap.__new__"}
 _listeners: list[Listener] = []  # at most one
 _guards: list[Listener] = []  # these get all events too, also during the steps
 _muted: set[int] = set()  # threads
@@ -43,8 +40,7 @@ _muted: set[int] = set()  # threads
 def listen(listener: Listener) -> None:
     """Give all events to this function, in the place of an earlier one."""
     _listeners[:] = [listener]
-    loaded_torch.never_compile(_audit)
-    audit.audit_with(_audit)
+    audited.listen(_translate, _AUDITED)
 
 
 def stop() -> None:
@@ -57,8 +53,7 @@ def add_guard(guard: Listener) -> None:
     """Give all events to this function until `remove_guard`, beside any listener."""
     if guard not in _guards:
         _guards.append(guard)
-    loaded_torch.never_compile(_audit)
-    audit.audit_with(_audit)
+    audited.listen(_translate, _AUDITED)
 
 
 def remove_guard(guard: Listener) -> None:
@@ -81,8 +76,7 @@ def unreported() -> Iterator[None]:
 def _forget() -> None:
     _guards.clear()
     _muted.clear()
-    if audit.is_installed():
-        _rest_if_unused()
+    _rest_if_unused()
 
 
 os.register_at_fork(after_in_child=_forget)
@@ -90,7 +84,7 @@ os.register_at_fork(after_in_child=_forget)
 
 def _rest_if_unused() -> None:
     if not (_listeners or _guards):
-        audit.audit_with()
+        audited.drop(_translate)
 
 
 def save(stock: Callable[..., object], *args: object, **named: object) -> object:
@@ -107,11 +101,6 @@ def real_path(path: str, *, follows_link: bool) -> str:
     return os.path.join(os.path.realpath(folder), name)
 
 
-def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name in _AUDITED:  # each `id()` comes here, so this frame must be small
-        _translate(name, args)
-
-
 def _translate(name: str, args: tuple[Any, ...]) -> None:
     if name == "open":
         path, _, flags = args
@@ -124,7 +113,7 @@ def _translate(name: str, args: tuple[Any, ...]) -> None:
     elif name == "mmap.__new__":
         if args[0] >= 0 and args[2] in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE):
             _report(Event.MAPS, f"/proc/self/fd/{args[0]}")
-    elif name in _LISTING:
+    elif name in audited.LISTINGS:
         _report(Event.LISTS, "." if args[0] is None else args[0])
     elif name == "os.truncate":
         _report(Event.OVERWRITES, args[0])
