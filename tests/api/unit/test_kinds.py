@@ -288,6 +288,17 @@ def test_a_torn_file_of_the_old_format_is_skipped(tmp_path, dtype):
         assert rdzv.latest_checkpoint(tmp_path) == f"{tmp_path}/step-1.pt"
 
 
+class Network:
+    class Settings:
+        pass
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_a_checkpoint_with_an_object_of_a_nested_class_is_whole(tmp_path, is_zip):
+    torch.save(whole(settings=Network.Settings()), tmp_path / "step-1.pt", _use_new_zipfile_serialization=is_zip)
+    assert rdzv.latest_checkpoint(tmp_path) == f"{tmp_path}/step-1.pt"
+
+
 def test_only_a_few_files_of_a_long_series_are_opened(tmp_path, monkeypatch):
     watch(tmp_path, [{"step-0.pt": whole()}])
     for step in range(1, 500):

@@ -23,8 +23,12 @@ class Incomplete(Exception):
     """A checkpoint cannot be loaded. The text is the reason."""
 
 
-def _truncated(path: Path) -> Incomplete:
-    return Incomplete(f"{path.name} is truncated or damaged")
+class _BadPickle(Incomplete):
+    """Its outline cannot be read. With the script's own classes, it may still load."""
+
+
+def _truncated(path: Path, kind: type[Incomplete] = Incomplete) -> Incomplete:
+    return kind(f"{path.name} is truncated or damaged")
 
 
 class _Inert(Outlined):
@@ -63,7 +67,9 @@ class _Outline(pickle.Unpickler):
         super().__init__(file)
         self.storages: dict[str, int] = {}  # the least number of bytes of each
 
-    def find_class(self, module: str, name: str) -> type[Any]:
+    def find_class(self, module: str, name: str) -> Any:
+        if name == "getattr":  # torch's protocol names a nested class with this call
+            return lambda *_: _Inert
         return _InertMapping if (module, name) == ("collections", "OrderedDict") else _STORAGES.get(name, _Inert)
 
     def persistent_load(self, pid: Any) -> object:
@@ -86,7 +92,7 @@ def _unpickle(reader: _Outline, path: Path) -> object:
     except OSError:
         raise
     except Exception as error:  # a damaged pickle can raise nearly any exception
-        raise _truncated(path) from error
+        raise _truncated(path, _BadPickle) from error
 
 
 def read_json(path: Path) -> object:
@@ -122,6 +128,15 @@ def read_torch(path: Path) -> object:
     if any(f"data/{key}" not in records for key in reader.storages):
         raise _truncated(path)
     return outline
+
+
+def is_torn(path: Path) -> bool:
+    """Return whether a file of torch.save certainly lacks a part, so that it may be removed. Raises only OSError."""
+    try:
+        read_torch(path)
+    except Incomplete as error:
+        return not isinstance(error, _BadPickle)
+    return False
 
 
 def _read_old_format(file: IO[bytes], path: Path) -> object:

@@ -9,16 +9,15 @@ from __future__ import annotations
 import glob
 import json
 import os
-import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
+from rdzv.api.checkpoints.files import is_torn
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.storage import posting
 from rdzv.rescue.storage.errands import Delete, Put
 from rdzv.rescue.storage.places.folder import Folder, of_this_round
-
-_MAGIC = b"PK\x03\x04"  # begins torch's format, whose index is at its end
 
 
 @contextmanager
@@ -42,7 +41,12 @@ def remove(folder: Folder) -> list[str]:
     for name in folder.stem.parent.glob(f"{glob.escape(folder.stem.name)}.saving-*"):
         record = folder.read(name.suffix)
         with suppress(OSError):  # another node was quicker
-            if record and record["round"] == last_round and _is_torn(path := record["path"]):
+            if (
+                record
+                and record["round"] == last_round
+                and os.path.isfile(path := record["path"])
+                and is_torn(Path(path))
+            ):
                 folder.file(".torn").touch()
                 os.unlink(path)
                 removed.append(path)
@@ -56,10 +60,3 @@ def require_whole(folder: Folder) -> None:
             "rdzv: the script may have loaded a part of a checkpoint, whose incomplete file was removed. Move the "
             "other files of that checkpoint aside"
         )
-
-
-def _is_torn(path: str) -> bool:
-    if not os.path.isfile(path):
-        return False
-    with open(path, "rb") as file:
-        return _MAGIC.startswith(file.read(len(_MAGIC))) and not zipfile.is_zipfile(file)

@@ -1,6 +1,7 @@
 """The launcher removes a checkpoint that a kill has cut short, and no other file."""
 
 import os
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,23 @@ def test_only_the_file_of_the_unfinished_save_is_removed(folder, size):
 def test_a_whole_file_stays(folder, is_zip):
     torch.save(7, "last.pt", _use_new_zipfile_serialization=is_zip)
     assert (torn_saves.remove(folder), torch.load("last.pt", weights_only=True)) == ([], 7)
+
+
+def test_an_archive_that_an_exception_has_closed_early_is_removed(folder):
+    assert zipfile.is_zipfile("last.pt")
+    assert torn_saves.remove(folder) == [os.path.realpath("last.pt")]
+
+
+def test_a_file_of_the_old_format_without_its_last_byte_is_removed(folder):
+    torch.save(torch.ones(9), "last.pt", _use_new_zipfile_serialization=False)
+    os.truncate("last.pt", os.path.getsize("last.pt") - 1)
+    assert torn_saves.remove(folder) == [os.path.realpath("last.pt")]
+
+
+def test_a_whole_file_stays_also_if_only_the_script_can_unpickle_it(folder):
+    with zipfile.ZipFile("last.pt", "w") as archive:
+        archive.writestr("last/data.pkl", b"\x80\x02\x82\xf0.")  # a code of `copyreg.add_extension`
+    assert torn_saves.remove(folder) == []
 
 
 def test_a_file_that_a_later_round_writes_stays(folder, monkeypatch):
