@@ -12,7 +12,8 @@ Listener: TypeAlias = Callable[[str, tuple[Any, ...]], None]
 CHANGES = frozenset(("open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # `open` may only read
 LISTINGS = frozenset(("os.listdir", "os.scandir"))
 PROGRAMS = frozenset(("subprocess.Popen", "os.system"))
-_EVENTS = CHANGES | LISTINGS | PROGRAMS | {"os.mkdir", "mmap.__new__"}
+SAVE = "rdzv.save"  # with a path. observer.py raises it before torch or safetensors open that file outside of Python
+_EVENTS = CHANGES | LISTINGS | PROGRAMS | {SAVE, "os.mkdir", "mmap.__new__"}
 _listeners: dict[Listener, frozenset[str]] = {}
 
 

@@ -203,6 +203,7 @@ class _Opened:
 
 def open_archive(stock: Callable[..., Any], target: Any, *args: Any, **named: Any) -> Any:
     """Stands for the function with which torch.save opens its target."""
+    _announce(target)
     path = _path_of(target)
     if (page := _page()) is None or path.endswith(".distcp") or _is_rescue():
         return stock(target, *args, **named)
@@ -228,11 +229,12 @@ def open_file(stock: Callable[..., Any], target: Any, mode: str, *args: Any, **n
 
 def save_tensors(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
     """Stands for `serialize_file` of safetensors."""
+    _announce(target := args[1] if args[1:] else named.get("filename"))
     if (page := _page()) is None or _is_rescue():
         return stock(*args, **named)
     tensors = args[0] if args else named.get("tensor_dict")
     header = {name: {"data_offsets": ()} for name in tensors} if isinstance(tensors, dict) else None
-    return _run(_Save(page, _path_of(args[1] if args[1:] else named.get("filename")), header), stock, *args, **named)
+    return _run(_Save(page, _path_of(target), header), stock, *args, **named)
 
 
 def save_of_lightning(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
@@ -287,6 +289,12 @@ def save_later(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
         raise
     future.add_done_callback(end)
     return future
+
+
+def _announce(target: object) -> None:
+    """Raise the audit event that a native writer lacks, also for a call that the launcher does not get."""
+    if isinstance(target, str | bytes | os.PathLike):
+        sys.audit(file_events.SAVE, target)
 
 
 def _page() -> mine.Page | None:

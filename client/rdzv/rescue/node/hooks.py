@@ -6,8 +6,6 @@ _SIGNALS_OF_LIGHTNING = "trainer.connectors.signal_connector:_SignalConnector.re
 RESCUE_HOOKS = (
     f"socket={RESCUE_SOCKET}",
     "start=rdzv.rescue.worker.process.set_up:watch",
-    "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.worker.process.file_events:save",
-    "safetensors.torch:save_file=rdzv.rescue.worker.process.file_events:save",
     "before=rdzv.rescue.worker.first_update:note_first_update",
     "step=rdzv.rescue.worker.launcher_link:note_optimizer_step",
     "end=rdzv.rescue.worker.launcher_link:script_ends",
@@ -29,8 +27,6 @@ RESCUE_HOOKS = (
 )
 REHEARSAL_HOOKS = (
     "start=rdzv.rescue.worker.rehearsal.writes:watch",
-    "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.worker.rehearsal.writes:save",
-    "safetensors.torch:save_file=rdzv.rescue.worker.rehearsal.writes:save",
     "torch.optim.optimizer:Optimizer.__init__=rdzv.rescue.worker.rehearsal.recorder:begin_recording",
     "torch.utils.data.dataloader:DataLoader.__init__=rdzv.rescue.worker.rehearsal.recorder:begin_recording",
 )

@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections import Counter, defaultdict
-from functools import partial, partialmethod
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv.api.checkpoints import observer
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue.observer.memory import SLICE_S
 from rdzv.rescue.observer.sweep import Sweep
@@ -256,10 +257,6 @@ def _use_steady_clock(monkeypatch):
         monkeypatch.setattr(meter, limit, 100)
 
 
-def _with_event(opener, stock, *args):
-    file_events.save(stock, opener, *args)
-
-
 @pytest.fixture
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
@@ -268,8 +265,9 @@ def job(worker, monkeypatch, caplog):
     monkeypatch.setattr("rdzv.rescue.worker.data.reading_time.LEAST_S", 20)  # there, a loader may need seconds
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     monkeypatch.setattr(launcher_link, "wait_for_stop", partial(sys.exit, "it waits"))
-    opener = torch.serialization._open_zipfile_writer_file  # the launcher's hook
-    monkeypatch.setattr(opener, "__init__", partialmethod(_with_event, opener.__init__))
+    stock = torch.serialization._open_zipfile_writer  # the launcher's hook
+    monkeypatch.setattr(torch.serialization, "_open_zipfile_writer", partial(observer.open_archive, stock))
+    monkeypatch.setattr(observer, "_pages", [None])
     made = Job(worker.messages, monkeypatch, caplog)
     made.restart()
     opened = list(made.slots)

@@ -1,6 +1,6 @@
 """Observe what a script does with files. It needs no torch.
 
-Python's audit events show all calls, except the writes of torch and safetensors, which come through `save`. Other
+Python's audit events show all calls, and the launcher's observer adds the writes of torch and safetensors. Other
 processes and other native libraries are not seen.
 """
 
@@ -31,7 +31,7 @@ class Event(enum.Enum):
 
 Listener = Callable[[Event, str], None]  # gets the path as the script has given it, before the call runs
 
-_AUDITED = audited.CHANGES | audited.LISTINGS | {"os.mkdir", "mmap.__new__"}
+_AUDITED = audited.CHANGES | audited.LISTINGS | {audited.SAVE, "os.mkdir", "mmap.__new__"}
 _listeners: list[Listener] = []  # at most one
 _guards: list[Listener] = []  # these get all events too, also during the steps
 _muted: set[int] = set()  # threads
@@ -87,12 +87,6 @@ def _rest_if_unused() -> None:
         audited.drop(_translate)
 
 
-def save(stock: Callable[..., object], *args: object, **named: object) -> object:
-    """Stands for the functions of torch and safetensors that open their file outside of Python; see rdzv.bare.hooks."""
-    _report(Event.OVERWRITES, args[1] if args[1:] else named.get("filename"))
-    return stock(*args, **named)
-
-
 def real_path(path: str, *, follows_link: bool) -> str:
     """Return the one name of a file. A write follows a link at the end of the path, and a removal does not."""
     folder, name = os.path.split(path.rstrip("/"))
@@ -115,7 +109,7 @@ def _translate(name: str, args: tuple[Any, ...]) -> None:
             _report(Event.MAPS, f"/proc/self/fd/{args[0]}")
     elif name in audited.LISTINGS:
         _report(Event.LISTS, "." if args[0] is None else args[0])
-    elif name == "os.truncate":
+    elif name in ("os.truncate", audited.SAVE):
         _report(Event.OVERWRITES, args[0])
     elif name == "os.rename":
         source, target, source_folder, target_folder = args

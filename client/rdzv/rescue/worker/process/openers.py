@@ -14,7 +14,8 @@ from rdzv.state import policy
 # The modules that only pass a call on.
 _PASSING = (
     *("fsspec.", "_rdzv_bare.", "rdzv.bare.", "rdzv.api.publishing.", "rdzv.compat.", "rdzv.rescue.worker.process."),
-    *("rdzv.rescue.worker.script_files.", "rdzv.rescue.worker.torch_hooks.", "rdzv.api.checkpoints.file_events."),
+    *("rdzv.rescue.worker.script_files.", "rdzv.rescue.worker.torch_hooks."),
+    *("rdzv.api.checkpoints.file_events.", "rdzv.api.checkpoints.observer."),
 )
 _WITH_CACHES = (
     *torch_private.COMPILERS,

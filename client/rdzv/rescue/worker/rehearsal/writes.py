@@ -1,13 +1,13 @@
-"""Note the paths that a script writes in a rehearsal. rdzv.bare.hooks calls these functions. It needs no torch."""
+"""Note the paths that a script writes in a rehearsal. rdzv.bare.hooks calls `watch`. It needs no torch."""
 
 from __future__ import annotations
 
 import functools
 import os
 import sys
-from collections.abc import Callable
 from typing import Any
 
+from rdzv.api.checkpoints.file_events import SAVE
 from rdzv.api.worker import REHEARSAL
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.storage.places.folder import OF_REHEARSAL
@@ -32,16 +32,12 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         _note(args[0])
     elif event in ("os.rename", "os.link", "os.symlink"):
         _note(args[1])
+    elif event == SAVE:
+        _note(args[0])
+        if OF_REHEARSAL not in str(args[0]):
+            rehearsal.note(rehearsal.CHECKPOINT)
 
 
 def watch() -> None:
     _log()
     sys.addaudithook(_audit)
-
-
-def save(stock: Callable[..., object], *args: object, **named: object) -> object:
-    """Stands for the functions of torch and safetensors that open their file outside of Python."""
-    _note(target := args[1] if args[1:] else named.get("filename", named.get("f")))
-    if not hasattr(target, "getvalue") and OF_REHEARSAL not in str(target):
-        rehearsal.note(rehearsal.CHECKPOINT)
-    return stock(*args, **named)
