@@ -15,6 +15,7 @@ from rdzv.state import policy
 _PASSING = (
     *("fsspec.", "_rdzv_bare.", "rdzv.bare.", "rdzv.api.publishing.", "rdzv.compat.", "rdzv.rescue.worker.process."),
     *("rdzv.rescue.worker.script_files.", "rdzv.rescue.worker.torch_hooks."),
+    *("rdzv.api.checkpoints.file_events.", "rdzv.api.checkpoints.observer."),
 )
 _WITH_CACHES = (
     *torch_private.COMPILERS,
