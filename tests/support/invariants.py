@@ -521,6 +521,7 @@ class InvariantChecker(ReportRecords):
     def _standing(self, job: Job, event: Event, now: float) -> None:
         """Check the invariants that hold at every moment."""
         assert job.counts == _count(job)
+        _fields_hold(job)
         if job.spec.segment_size:
             assert job.domains == shape.count(job.nodes.values(), job.spec.segment_size)
         for uid, node in job.nodes.items():
@@ -689,3 +690,31 @@ def _runs(node: Node) -> bool:
 
 
 __all__ = ["InvariantChecker", "JobUid", "RoundRecord"]
+
+
+def _fields_hold(job: Job) -> None:
+    """Check what the fields of Node and NodeCounts state."""
+    assert len({node.arrival for node in job.nodes.values()}) == len(job.nodes)
+    for uid, node in job.nodes.items():
+        state = node.offer_state
+        assert (uid, uid in job.gone, node.arrival < job.arrivals) == (node.uid, False, True)
+        assert state is OfferState.RUNNING or not (node.promise.call or node.promise.refusal)
+        assert job.ending is not None or not node.outcome_seen
+        assert node.leaving is None or not (node.member or state is OfferState.READY)
+        assert not (node.unfit and state is OfferState.RUNNING)
+        assert state is OfferState.READY or not node.is_outside
+        assert not (node.member and (node.unfit or node.is_outside))
+        assert not (node.gets_ready and node.has_got_ready)
+        if not node.overdue:
+            assert (node.due_at is not None) == (
+                state is OfferState.BUSY or (state is OfferState.UNREADY and job.gathering)
+            )
+            assert node.due_at is None or node.due_at >= job.scan_at
+    counts = job.counts
+    assert max(counts.members_ready, counts.holders) <= counts.members
+    assert counts.returning <= counts.newcomers_ready <= counts.usable >= counts.unready >= counts.getting_ready
+    assert counts.inherited + counts.undecided + counts.finishing <= counts.busy
+    assert counts.refused <= counts.promised
+    assert counts.suspended <= counts.sitting_out
+    assert job.running is None or not counts.members_ready
+    assert job.running or job.recovering or not (counts.training or counts.linked or counts.promised)

@@ -47,6 +47,8 @@ from rendezvousd.core.membership.node import (
     Assignment,
     Departure,
     Failure,
+    KeepsWorkers,
+    LastTask,
     Node,
     NodeReport,
     NodeSpec,
@@ -92,6 +94,8 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Domains": st.just(Domains()),
     "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
+    "Program | None": st.none(),
+    "ServiceState | None": st.none(),
     "JobDiagnosis": st.just(JobDiagnosis()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
@@ -118,7 +122,17 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "JobUid": UIDS,
     **{
         kind.__name__: st.sampled_from(kind)
-        for kind in (CauseKind, Grow, OnDaemonLoss, Outcome, WorkerGroupPhase, SitOut, OfferState)
+        for kind in (
+            CauseKind,
+            Grow,
+            OnDaemonLoss,
+            Outcome,
+            WorkerGroupPhase,
+            SitOut,
+            OfferState,
+            KeepsWorkers,
+            LastTask,
+        )
     },
 }
 
@@ -301,6 +315,9 @@ def as_stored(job: Job) -> Job:
             release="",
             rescue_wire=0,
             in_process=False,
+            keeps_workers=KeepsWorkers.NO,
+            last_task=LastTask.NONE,
+            **dict.fromkeys(("keeps_state", "keeps_rank", "is_linked", "gets_ready", "has_got_ready"), False),
             started_at=None,
             command=None,
             host="",
