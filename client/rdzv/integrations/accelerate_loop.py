@@ -34,10 +34,10 @@ class _Loop:
     per_worker: int = 0  # samples in a batch of the first loader that the script has prepared
 
     def is_within_epoch(self) -> bool:
+        """The last batch counts too. A loop that saves there divides its step by the length of an epoch to resume."""
         if self.gradient_state is None or "rdzv.api.samples.sampler" in sys.modules:
             return False
-        loaders = self.gradient_state.dataloader_references
-        return any(not getattr(loader, "end_of_dataloader", True) for loader in loaders)
+        return any(loader is not None for loader in self.gradient_state.dataloader_references)
 
     def batch(self) -> Batch:
         steps = self.gradient_state.num_steps

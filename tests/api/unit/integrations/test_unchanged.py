@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import itertools
 import json
 import logging
 import multiprocessing
@@ -26,6 +27,7 @@ FORK = multiprocessing.get_context("fork")
 KILLED = 9
 REFUSED = "refused"
 SAMPLES = 32
+AFTER_EPOCH = -1
 
 
 def loss_of(model, x, step, dies_at):
@@ -98,13 +100,13 @@ def with_accelerate(_folder, is_elastic, _dies_at, saves_at, **options):
     accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(**options))
     loader = torch.utils.data.DataLoader(range(8), batch_size=2)
     loader = (hooks.prepare_elastic if is_elastic else hooks.prepare)(Accelerator.prepare, accelerator, loader)
-    for step, _ in enumerate(loader):
+    for step in itertools.chain((step for step, _ in enumerate(loader)), [AFTER_EPOCH]):
         for listener in observer.before_saves.values() if step == saves_at else ():
             listener()
     return torch.zeros(1)
 
 
-def with_saved_states(folder, is_elastic, dies_at, batch=2):
+def with_saved_states(folder, is_elastic, dies_at, batch=2, saves_epoch=False):
     """A loop on Accelerate that saves each step in one folder, and resumes from it."""
     from accelerate import Accelerator, checkpointing
 
@@ -119,6 +121,8 @@ def with_saved_states(folder, is_elastic, dies_at, batch=2):
     for step, _ in enumerate(loader):
         if step == dies_at:
             os._exit(KILLED)
+        accelerator.save_state(str(folder / "last"))
+    if saves_epoch:
         accelerator.save_state(str(folder / "last"))
     return torch.zeros(1)
 
@@ -266,7 +270,8 @@ def test_an_error_in_our_set_up_leaves_the_stock_trainer(job_of, monkeypatch, tr
 
 
 @pytest.mark.parametrize(
-    ("saves_at", "split_batches", "holds"), [(1, False, True), (3, False, False), (1, True, False)]
+    ("saves_at", "split_batches", "holds"),
+    [(1, False, True), (3, False, True), (AFTER_EPOCH, False, False), (1, True, False)],
 )
 def test_a_loop_on_accelerate_keeps_its_size_after_a_save_within_an_epoch(job_of, saves_at, split_batches, holds):
     job, more = job_of(with_accelerate), {"saves_at": saves_at, "split_batches": split_batches}
@@ -289,11 +294,20 @@ def test_a_requeued_loop_on_accelerate_keeps_the_size_of_its_checkpoint(job_of):
     assert "changes its global batch from 2 to 4 samples" in job.lines
 
 
-@pytest.mark.parametrize("last", [{}, {"is_elastic": False, "dies_at": 1}], ids=["end of an epoch", "fixed size"])
+def test_a_requeued_loop_on_accelerate_keeps_its_size_after_a_save_in_the_last_step_of_an_epoch(job_of):
+    job = job_of(with_saved_states)
+    assert job.run(1) == 0
+    job.requeue()
+    assert job.run(2) == REFUSED
+
+
+@pytest.mark.parametrize(
+    "last", [{"saves_epoch": True}, {"is_elastic": False, "dies_at": 1}], ids=["after an epoch", "fixed size"]
+)
 def test_another_save_into_the_same_folder_ends_that_record(job_of, last):
     job = job_of(with_saved_states)
     assert job.run(1, dies_at=1) == KILLED
-    assert job.run(1, **last) == (KILLED if last else 0)
+    assert job.run(1, **last) == (KILLED if "dies_at" in last else 0)
     job.requeue()
     assert job.run(2) == 0
 
