@@ -8,6 +8,8 @@ round is sealed, broken or ended) goes through `recompute`.
 
 from __future__ import annotations
 
+import functools
+import operator
 from collections import Counter
 from collections.abc import Collection
 
@@ -246,8 +248,14 @@ def _exchanged(counts: NodeCounts, old: NodeCounts, new: NodeCounts, times: int 
     """Return `counts` after this number of nodes have changed what they add to it."""
     if old == new:
         return counts
-    rows = zip(astuple(counts)[:-1], astuple(old), astuple(new), strict=False)  # the last field is `failing`
-    return replace(NodeCounts(*[count + times * (plus - minus) for count, minus, plus in rows]), failing=counts.failing)
+    sums = map(operator.add, astuple(counts), _differences(old, new, times))
+    return replace(NodeCounts(*sums), failing=counts.failing)
+
+
+@functools.lru_cache(maxsize=256)
+def _differences(old: NodeCounts, new: NodeCounts, times: int) -> tuple[int, ...]:
+    """Return the change of each field before `failing`. It is cached, because most nodes make the same change."""
+    return tuple(times * (plus - minus) for minus, plus in zip(astuple(old)[:-1], astuple(new), strict=False))
 
 
 def _moved_part(

@@ -213,7 +213,7 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     arrival: InRecord[int]  # number of nodes that this job admitted before it; unique, and below `Job.arrivals`
     spec: InRecord[NodeSpec]
 
-    # As in its last NodeReport.
+    # As in its last NodeReport. `description` and `paths` stay if that has none, and `started_at` is from its first.
     worker_group: InRecord[WorkerGroupStatus | None] = None  # the record has only live workers of old rounds
     offer: OnNodes[Offer | None] = None  # None also while its stream is broken
     promise: OnNodes[StopPromise] = NO_PROMISE  # about the round of `worker_group`; NO_PROMISE unless it is RUNNING
@@ -248,7 +248,7 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     # Each of these five bars it from the next round; see `usable`.
     leaving: InRecord[Departure | None] = None  # it goes for good. It is no `member`, and never READY
     cooling_until_at: InRecord[float | None] = None  # it sits out until then
-    overdue: InRecord[bool] = False  # it has missed `due_at`, so no node waits for it. A new offer state clears it
+    overdue: InRecord[bool] = False  # it was given up, usually at `due_at`. A new offer state clears this
     # The texts of its failed health checks, except those in `Job.distrusted`. Empty while it is RUNNING.
     unfit: Derived[str] = ""
     is_outside: Derived[bool] = False  # it is READY, and its script is one of `Job.outvoted`
@@ -265,8 +265,8 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     member: Derived[bool] = False
     counted: Derived[CensusEntry] = NO_ENTRY  # its part of `Job.census`
     state_at: Transient[float] = 0.0  # when it got this offer state
-    # When it must have left its offer state. BUSY always has one, UNREADY while the job gathers, and no other state.
-    # Unless the node is `overdue`, it is not before `Job.scan_at`.
+    # When it must have left its offer state. Unless the node is `overdue`: BUSY has one, UNREADY has one while the job
+    # gathers, no other state has, and it is not before `Job.scan_at`.
     due_at: Derived[float | None] = None
 
     @property

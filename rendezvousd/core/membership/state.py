@@ -78,7 +78,7 @@ class NodeCounts(Struct, frozen=True, gc=False):
     promised: int = 0  # members with a StopPromise
     refused: int = 0  # at most `promised`: their workers cannot stop by themselves
 
-    # No round is sealed until `busy` is 0. The other three count different ones of those nodes.
+    # No round is sealed until `busy` is 0. The next three are disjoint subsets of it.
     busy: int = 0  # BUSY and not overdue, with services
     inherited: int = 0  # their `last_task` is unknown, because they have not reported to this leader; with services
     undecided: int = 0  # with LastTask.UNDECIDED

@@ -28,7 +28,8 @@ class WaitsFor(enum.Enum):
 class Wait(Struct, frozen=True, gc=False):
     reason: WaitsFor
     # When the job goes on or fails without another event, which may be by a later reason that also holds. None: it
-    # waits only for single nodes, each with its own `due_at`, or its round is due at once.
+    # waits only for single nodes, each with its own `due_at`, or its round is due at once. The policy for failures
+    # may end the job earlier.
     until_at: float | None
 
 
