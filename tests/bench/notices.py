@@ -1,7 +1,7 @@
 """What a notice costs an unchanged Trainer that saves every 500 steps.
 
 Either its only node gets the notice, and the command runs again, or one of two nodes gets it, and the other goes on.
-The steps sleep, so all jobs train at the same time. Only one of them starts processes at a time.
+The steps sleep, so the jobs of all sides train at the same time. Only one of them starts processes at a time.
 """
 
 from __future__ import annotations
@@ -132,15 +132,16 @@ def _measure(name: str, nodes: int, count: int, repeated: Case, lost: Case) -> N
 
 def notices(count: int) -> list[Case]:
     """The lost time lasts from the last step before a notice until the job begins a new one, less that one step."""
-    titles = {1: "a notice to the only node", 2: "a notice to one of two nodes"}
-    cases = {
-        nodes: (Case(f"{title}|steps repeated", "steps", SAVE_STEPS), Case(f"{title}|time lost", "s", BOUND_S))
-        for nodes, title in titles.items()
-    }
-    with ThreadPoolExecutor(len(cases) * len(SIDES)) as pool:
-        for future in [pool.submit(_measure, name, nodes, count, *cases[nodes]) for nodes in cases for name in SIDES]:
-            future.result()
-    return [case for pair in cases.values() for case in pair]
+    cases = []
+    # The second kind takes twice as long, because the node must join again.
+    for nodes, title, times in ((1, "the only node", count), (2, "one of two nodes", -(-count // 3))):
+        repeated = Case(f"a notice to {title}|steps repeated", "steps", SAVE_STEPS)
+        lost = Case(f"a notice to {title}|time lost", "s", BOUND_S)
+        with ThreadPoolExecutor(len(SIDES)) as pool:
+            for future in [pool.submit(_measure, name, nodes, times, repeated, lost) for name in SIDES]:
+                future.result()
+        cases += [repeated, lost]
+    return cases
 
 
 BENCHES: dict[str, Callable[[int], list[Case]]] = {"notices": notices}
