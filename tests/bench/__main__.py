@@ -92,7 +92,7 @@ benchmarks:
   sweep       recovery of a job and the number of series, beside 500 short jobs and alone
   ask         what a worker pays in each step to know whether it must stop, in three ways
   checkpoints the search among 3,000 checkpoints, and a restart between two saves, with and without --resume-args
-  notices     --repeat notices to a Trainer that saves every 500 steps; torchrun with and without its JIT checkpoint
+  notices     --repeat notices to a Trainer's only node, and a sixth as many to one of two; also torchrun's JIT save
   health      what the built-in health checks add to a restart, on eight stand-in GPUs
   shape       what node multiples and segments add to a round of 10,000 nodes
   state_step       what world.step() adds to a step, with a state of 500 MB

@@ -133,8 +133,8 @@ def _measure(name: str, nodes: int, count: int, repeated: Case, lost: Case) -> N
 def notices(count: int) -> list[Case]:
     """The lost time lasts from the last step before a notice until the job begins a new one, less that one step."""
     cases = []
-    # The second kind takes twice as long, because the node must join again.
-    for nodes, title, times in ((1, "the only node", count), (2, "one of two nodes", -(-count // 3))):
+    # The second kind takes minutes, because the peers repeat steps and the node must join again.
+    for nodes, title, times in ((1, "the only node", count), (2, "one of two nodes", -(-count // 6))):
         repeated = Case(f"a notice to {title}|steps repeated", "steps", SAVE_STEPS)
         lost = Case(f"a notice to {title}|time lost", "s", BOUND_S)
         with ThreadPoolExecutor(len(SIDES)) as pool:
