@@ -82,11 +82,16 @@ def _with_work(node: Node, work: Work | None) -> Node:
     if work is node.work:
         return node
     known = work or _NO_WORK
-    keeps = KeepsWorkers.ALWAYS if known.rescues else KeepsWorkers.AS_MEMBER if known.delays_stop else KeepsWorkers.NO
+    if known.rescues:  # the writer of a rescue needs no seat
+        keeps = KeepsWorkers.ALWAYS
+    elif known.delays_stop:
+        keeps = KeepsWorkers.AS_MEMBER
+    else:
+        keeps = KeepsWorkers.NO
     return replace(
         node,
         work=work,
-        keeps_workers=keeps,  # the writer of a rescue needs no seat
+        keeps_workers=keeps,
         last_task=_LAST_TASKS.get(known.rescue_state, LastTask.NONE),
         keeps_state=known.holds_state,
         keeps_rank=known.has_shards,

@@ -197,8 +197,11 @@ def _in_part(node: Node | None) -> NodeCounts:
     """Return what the node adds to the counts of its role or service, with True for 1."""
     if node is None:
         return _NO_NODE
-    state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
-    is_ready, is_running = state is OfferState.READY, state is OfferState.RUNNING
+    state = node.offer_state
+    usable = node.usable
+    member = node.member and not node.overdue
+    is_ready = state is OfferState.READY
+    is_running = state is OfferState.RUNNING
     is_newcomer = is_ready and usable and not member
     is_unready = state is OfferState.UNREADY and usable
     is_busy = state is OfferState.BUSY and not node.overdue
@@ -272,7 +275,8 @@ def _moved_part(
 def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeCounts:
     """Return `counts` after one node has changed from `before` to `after`. None stands for a node that is not in the
     job."""
-    counts, failing = _exchanged(counts, _in_job(before), _in_job(after)), counts.failing
+    counts = _exchanged(counts, _in_job(before), _in_job(after))
+    failing = counts.failing
     if before is not None and before.health is not None:
         failing = _failing(failing, before, -1)
     if after is not None and after.health is not None:

@@ -53,7 +53,8 @@ def wait_of(job: Job, awaited_until_at: float | None) -> Wait | None:
         return Wait(WaitsFor.DAEMON, recover.due_at(job))
     if not job.gathering:
         return None
-    fails_at, lacks_offers = ending.too_few_due_at(job), job.enough_at is None
+    fails_at = ending.too_few_due_at(job)
+    lacks_offers = job.enough_at is None
     if job.counts.busy:
         reason = WaitsFor.STOPPING
     elif job.hold_until_at is not None:

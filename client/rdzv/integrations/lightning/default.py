@@ -210,7 +210,9 @@ def _change_of_batch(trainer: Any) -> str:
     Lightning stores neither the number of workers nor the batch, only its counts of epochs and batches.
     """
     loop = trainer.fit_loop
-    done, epochs, now = loop.epoch_loop.batch_progress, loop.epoch_progress.current.processed, loop.max_batches
+    done = loop.epoch_loop.batch_progress
+    epochs = loop.epoch_progress.current.processed
+    now = loop.max_batches
     batches = done.total.processed - done.current.processed  # of the finished epochs
     if epochs and batches % epochs == 0 and math.isfinite(now):
         length = batches // epochs
