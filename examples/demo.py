@@ -181,8 +181,9 @@ class Processes:
     def check(self) -> None:
         """Raise DemoFailed if a process has ended that should run."""
         for name, process in self.running.items():
-            if process.poll() is not None:
-                raise DemoFailed(f"{name} has ended by itself, with exit code {process.returncode}")
+            code = process.poll()
+            if code is not None and (name, code) != ("no-faults", 0):
+                raise DemoFailed(f"{name} has ended by itself, with exit code {code}")
 
     def wait_until(self, what: str, holds: Callable[[], object], pause_s: float = 0.02) -> None:
         """Raises DemoFailed if it does not hold in time."""
@@ -279,6 +280,8 @@ def run_steps(processes: Processes) -> list[str]:
     processes.start_node("node-b")
     processes.wait_until("the first steps", lambda: len(processes.steps()) > SAVE_STEPS)
     processes.wait_for_zygotes()
+    output.demo("the same training runs beside it without faults, for comparison")
+    processes.start_without_faults()  # from here on the job mostly waits, so two cores are enough for both
     costs = [
         meet(processes, "a worker crashes", crash, workers=2),
         meet(processes, "a worker hangs", hang, workers=2),
@@ -287,11 +290,8 @@ def run_steps(processes: Processes) -> list[str]:
     ]
     output.demo("no further events; the script now reads its samples at full speed")
     (processes.folder / "hurry").touch()
-    for name in ("node-a", "node-c"):
+    for name in ("node-a", "node-c", "no-faults"):
         processes.wait_for_end(name, START_BOUND_S)
-    output.demo("the same training without faults, for comparison")
-    processes.start_without_faults()
-    processes.wait_for_end("no-faults", START_BOUND_S)
     processes.running["daemon"].terminate()
     processes.wait_for_end("daemon", NOTICE_BOUND_S)
     return [*table(costs), compare(processes.folder), f"finished after {time.monotonic() - output.began:.0f} s"]
