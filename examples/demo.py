@@ -133,6 +133,7 @@ class Processes:
             "--checkpoint-dir=out",
             "--resume-args=--resume {}",
             f"--rdzv-endpoint=127.0.0.1:{self.port}",
+            "--local-addr=127.0.0.1",
             "--rdzv-id=demo",
             f"--node-name={name}",
         ]
@@ -214,14 +215,13 @@ class Processes:
 
     def wait_for_end(self, name: str, bound_s: float) -> None:
         """Wait until the process has ended. Raises DemoFailed if this takes too long, or if its exit code is not 0."""
-        process = self.running.pop(name)
         try:
-            code = process.wait(bound_s)
+            code = self.running[name].wait(bound_s)
         except subprocess.TimeoutExpired:
-            self.running[name] = process
             raise DemoFailed(f"{name} has not ended after {bound_s:.0f} s") from None
         if code != 0:
             raise DemoFailed(f"{name} has ended with exit code {code}")
+        del self.running[name]
 
     def clear(self) -> None:
         """Kill all remaining processes."""
