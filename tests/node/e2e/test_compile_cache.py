@@ -40,6 +40,15 @@ def archives(jobs):
     return sorted(jobs.directory.glob("shared/*/*/*.zip"))
 
 
+def spoil_archive(jobs):
+    """Replace it at once. A launcher that reads half an archive removes it, and publishes a sound one."""
+    (published,) = archives(jobs)
+    with zipfile.ZipFile(spoiled := jobs.directory / "spoiled.zip", "w") as archive:
+        archive.writestr("kernel.py", "os.abort()")
+    spoiled.chmod(0o600)
+    spoiled.replace(published)
+
+
 def lookups(node):
     return re.findall(r"^(?:hit|miss) in round \d", node.text(), re.MULTILINE)
 
@@ -74,8 +83,7 @@ def test_a_spare_takes_while_it_waits_and_a_later_job_starts_warm(jobs):
 def test_files_that_fail_cost_no_restart_and_are_replaced(jobs):
     jobs.daemon()
     assert launch(jobs, "a", stand_in(jobs)).ends() == 0
-    with zipfile.ZipFile(archives(jobs)[0], "w") as archive:
-        archive.writestr("kernel.py", "os.abort()")
+    spoil_archive(jobs)
     for name, expected in (("b", ["hit in round 1", "miss in round 2"]), ("c", ["hit in round 1"])):
         node = launch(jobs, name, stand_in(jobs), restarts=0)
         assert node.ends() == 0
@@ -112,8 +120,7 @@ def test_a_survivor_keeps_its_cache_if_the_files_of_a_spare_fail(jobs):
     worker = stand_in(jobs, after_step="time.sleep(3600)")
     survivor, lost = (launch(jobs, name, worker, "2", run_id="job", restarts=1) for name in "ab")
     jobs.until(lambda: archives(jobs) and lookups(survivor) and lookups(lost), "they have published")
-    with zipfile.ZipFile(archives(jobs)[0], "w") as archive:
-        archive.writestr("kernel.py", "os.abort()")
+    spoil_archive(jobs)
     spare = launch(jobs, "c", worker, "2", run_id="job", restarts=1)
     spare.prints("spare")
     lost.kill()
