@@ -22,10 +22,11 @@ HANG_S = 5.0  # a read that takes longer is reported
 
 
 class Rereader(Generic[T]):
-    """Runs `read` in a thread. While a call hangs, no other one begins, and the last value serves."""
+    """Runs `read` in a thread. While a call hangs, no other one begins, and the last value serves. `slow_s` takes the
+    place of SLOW_S."""
 
-    def __init__(self, read: Callable[[], T]) -> None:
-        self._read = read
+    def __init__(self, read: Callable[[], T], slow_s: float | None = None) -> None:
+        self._read, self._slow_s = read, slow_s
         self._starting = threading.Lock()
         self._reading: concurrent.futures.Future[T] | None = None
         self._began_at = 0.0
@@ -83,7 +84,7 @@ class Rereader(Generic[T]):
         return self._last[0]
 
     def _left_s(self) -> float:
-        return max(0.0, self._began_at + SLOW_S - time.monotonic())
+        return max(0.0, self._began_at + (self._slow_s or SLOW_S) - time.monotonic())
 
 
 def _is_in_loop() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import os
 import threading
 from pathlib import Path
@@ -10,10 +11,13 @@ from pathlib import Path
 import pytest
 
 from rdzv.net import credentials
+from rdzv.net.endpoints import Endpoint
 from rendezvousd.common import rereading
 from rendezvousd.common.token_lines import parse, useless_lines
 from rendezvousd.config import load as config
+from rendezvousd.core.settings import Timing
 from rendezvousd.rpc.tokens import Tokens, owner
+from tests.support.certificates import make_certificates
 
 pytestmark = pytest.mark.smoke
 
@@ -188,3 +192,17 @@ def test_the_last_value_serves_while_one_read_hangs(monkeypatch):
     responds.set()
     monkeypatch.setattr(rereading, "SLOW_S", 600)
     assert rereader.value() == 2
+
+
+def test_a_launcher_whose_files_hang_waits_for_them_at_most_half_of_the_reconnect_grace(tmp_path, monkeypatch):
+    make_certificates(tmp_path)
+    (tmp_path / "token").write_text(SECRET)
+    environ = {credentials.TOKEN_FILE: str(tmp_path / "token"), credentials.CA: str(tmp_path / "ca.crt")}
+    monkeypatch.setattr(credentials, "_rereaders", {})
+    credentials.tls([Endpoint("head", 1)], environ)
+    limits, wait = [], concurrent.futures.wait
+    monkeypatch.setattr(rereading, "in_thread", lambda *_: concurrent.futures.Future())
+    monkeypatch.setattr(concurrent.futures, "wait", lambda reads, limit_s: limits.append(limit_s) or wait(reads, 0))
+    assert credentials.tls([Endpoint("head", 1)], environ)[0] is not None
+    assert len(limits) == 2
+    assert sum(limits) <= Timing().grace_s / 2
