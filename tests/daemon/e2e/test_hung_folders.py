@@ -53,7 +53,6 @@ def test_a_job_restarts_while_tokens_certificates_state_logs_and_caches_hang(job
         served = jobs.daemon(
             *(f"--token-file={home}/tokens", f"--tls-client-ca={home}/ca.crt", f"--http=127.0.0.1:{http}"),
             *(f"--tls-cert={home}/server.crt", f"--tls-key={home}/server.key", f"--event-log={home}/events"),
-            "--reconnect-grace=5",  # on a busy machine too, the next failure is not blamed on the cut
         )
         monkeypatch.setenv("XDG_STATE_HOME", str(disk))
         with threaded_proxy(served.port, port) as connections:
