@@ -42,8 +42,6 @@ TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file o
 CA, CERT, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_CERT", "RENDEZVOUSD_CLIENT_KEY"
 # The keys of --rdzv-conf that set them.
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
-# A new connection waits this long for the token, and again for the certificates. Both must fit in the reconnect grace.
-SLOW_FILE_S = 0.2
 
 _made_up: set[str] = set()  # by `use_own`
 _unchecked: dict[Endpoint, str] = {}  # certificates, from `finds_encryption`
@@ -58,9 +56,9 @@ def _latest(paths: tuple[str, ...], read: Callable[[], Any]) -> Any:
     """Return the result of `read`, which reads these files. See `aio_channel`."""
     if _rereaders is None:
         return read()
-    from rendezvousd.common.rereading import Rereader  # workers need no asyncio
+    from rendezvousd.common.rereading import CONNECT_S, Rereader  # workers need no asyncio
 
-    return _rereaders.setdefault(paths, Rereader(read, SLOW_FILE_S)).value()
+    return _rereaders.setdefault(paths, Rereader(read, CONNECT_S)).value()
 
 
 def token(environ: Mapping[str, str] | None = None) -> str:

@@ -8,6 +8,7 @@ import os
 import threading
 from pathlib import Path
 
+import grpc
 import pytest
 
 from rdzv.net import credentials
@@ -16,6 +17,7 @@ from rendezvousd.common import rereading
 from rendezvousd.common.token_lines import parse, useless_lines
 from rendezvousd.config import load as config
 from rendezvousd.core.settings import Timing
+from rendezvousd.rpc.tls import ServerCertificate
 from rendezvousd.rpc.tokens import Tokens, owner
 from tests.support.certificates import make_certificates
 
@@ -194,15 +196,20 @@ def test_the_last_value_serves_while_one_read_hangs(monkeypatch):
     assert rereader.value() == 2
 
 
-def test_a_launcher_whose_files_hang_waits_for_them_at_most_half_of_the_reconnect_grace(tmp_path, monkeypatch):
+def test_a_connection_waits_for_the_hung_files_of_both_sides_well_within_the_reconnect_grace(tmp_path, monkeypatch):
     make_certificates(tmp_path)
     (tmp_path / "token").write_text(SECRET)
     environ = {credentials.TOKEN_FILE: str(tmp_path / "token"), credentials.CA: str(tmp_path / "ca.crt")}
     monkeypatch.setattr(credentials, "_rereaders", {})
     credentials.tls([Endpoint("head", 1)], environ)
+    monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, at_handshake, **__: at_handshake)
+    at_handshake = ServerCertificate(str(tmp_path / "server.crt"), str(tmp_path / "server.key"), "").credentials()
     limits, wait = [], concurrent.futures.wait
     monkeypatch.setattr(rereading, "in_thread", lambda *_: concurrent.futures.Future())
     monkeypatch.setattr(concurrent.futures, "wait", lambda reads, limit_s: limits.append(limit_s) or wait(reads, 0))
     assert credentials.tls([Endpoint("head", 1)], environ)[0] is not None
     assert len(limits) == 2
     assert sum(limits) <= Timing().grace_s / 2
+    assert at_handshake() is None, "the daemon keeps its certificate"
+    assert len(limits) == 3
+    assert sum(limits) <= Timing().grace_s * 2 / 3
