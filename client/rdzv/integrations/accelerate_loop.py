@@ -72,11 +72,34 @@ def save_state(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **nam
 
 def load_state(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
     """Stands for the function with which `Accelerator.load_state` reads a folder. It may refuse this size."""
-    with suppress(Exception):  # most checkpoints have no record
-        if _loop.gradient_state is not None:
-            saved = Batch.from_json(json.loads(Path(args[0], RECORD).read_bytes())["batch"])
+    with suppress(Exception):  # the script must not fail because of an error in our code
+        if _loop.gradient_state is not None and (saved := _saved(Path(args[0], RECORD), is_elastic=is_elastic)):
             _resume(saved, _loop.batch(), is_elastic=is_elastic)
     return stock(*args, **named)
+
+
+def _saved(record: Path, *, is_elastic: bool) -> Batch | None:
+    """Return the batch of a checkpoint. None: it has no record. A record that cannot be read still shows that only one
+    size is right, so it ends a worker whose size may have changed."""
+    try:
+        return _parse(record.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        if is_elastic and not keeper.last_note().held:  # otherwise `hold_size` has checked this size
+            keeper.end(
+                f"rdzv: cannot read the number of workers of this checkpoint from {record} ({type(error).__name__}: "
+                f"{error}). Another number would skip or repeat samples. Restore the file, or resume with a fixed "
+                "--nnodes that gives the former number of workers."
+            )
+        return None
+
+
+def _parse(content: bytes) -> Batch:
+    stored = json.loads(content)
+    if stored["version"] > RECORD_VERSION:
+        raise ValueError("a later release has written it")
+    return Batch.from_json(stored["batch"])
 
 
 def _resume(saved: Batch, now: Batch, *, is_elastic: bool) -> None:

@@ -85,13 +85,18 @@ def refuse(size: int, why: str) -> NoReturn:
 
 
 def _exit(text: str) -> NoReturn:
-    """An exception would reach the script's handlers, which may train again from step 0, or save a final model."""
     _write({Word.REFUSES_SIZE: 1})
+    end(f"{text} {ADVICE}")
+
+
+def end(text: str) -> NoReturn:
+    """End this process with an error. An exception would reach the script's handlers, which may train again from step
+    0, or save a final model."""
     with suppress(Exception):  # the script may have replaced them
         sys.stdout.flush()
         sys.stderr.flush()
     with suppress(OSError):
-        os.write(2, f"\n{WorldSizeError.__name__}: {text} {ADVICE}\n".encode(errors="replace"))
+        os.write(2, f"\n{WorldSizeError.__name__}: {text}\n".encode(errors="replace"))
     os._exit(1)
 
 

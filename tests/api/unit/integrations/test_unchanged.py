@@ -121,6 +121,8 @@ def with_saved_states(folder, is_elastic, dies_at, batch=2, saves_epoch=False):
     for step, _ in enumerate(loader):
         if step == dies_at:
             os._exit(KILLED)
+        for listener in observer.before_saves.values():
+            listener()
         accelerator.save_state(str(folder / "last"))
     if saves_epoch:
         accelerator.save_state(str(folder / "last"))
@@ -292,6 +294,27 @@ def test_a_requeued_loop_on_accelerate_keeps_the_size_of_its_checkpoint(job_of):
     assert (job.pages.world_sizes(), "rdzv" in job.lines) == (None, False)
     assert job.run(2, is_elastic=False, dies_at=0) == KILLED
     assert "changes its global batch from 2 to 4 samples" in job.lines
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda path: path.write_text(""),
+        lambda path: path.write_text("[]"),
+        lambda path: path.write_text(path.read_text().replace('"version": 1', '"version": 2')),
+        lambda path: (path.unlink(), path.symlink_to(path.name)),
+    ],
+    ids=["empty", "other content", "later release", "read error"],
+)
+def test_a_record_that_cannot_be_read_ends_only_a_loop_whose_size_may_have_changed(job_of, spoil):
+    job = job_of(with_saved_states)
+    assert job.run(1, dies_at=1) == KILLED
+    spoil(path := job.folder / "last" / "rdzv_size.json")
+    assert job.run(1, dies_at=0) == KILLED, "this node knows the size of its job"
+    job.requeue()
+    assert job.run(2) == 1
+    assert (str(path) in job.lines, job.pages.world_sizes()) == (True, None)
+    assert job.run(1, is_elastic=False) == 0
 
 
 def test_a_requeued_loop_on_accelerate_keeps_its_size_after_a_save_in_the_last_step_of_an_epoch(job_of):
