@@ -96,14 +96,20 @@ def carried_by(inodes: Collection[int]) -> dict[int, int]:
 
 
 def sockets_of(pid: int) -> set[int]:
-    """Return the inodes of the sockets that a process has open. Blocks."""
+    """Return `sockets_in` for a process that may have ended. Blocks."""
+    with contextlib.suppress(OSError):
+        return sockets_in(Path(f"/proc/{pid}"))
+    return set()
+
+
+def sockets_in(process: Path) -> set[int]:
+    """Return the inodes of all sockets that a process has open, by its folder in /proc. Blocks. Raises OSError."""
     inodes = set()
-    with contextlib.suppress(OSError):  # it has ended
-        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with contextlib.suppress(OSError):
-                target = os.readlink(descriptor)
-                if target.startswith("socket:["):
-                    inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
+    for descriptor in (process / "fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # it has been closed
+            target = os.readlink(descriptor)
+            if target.startswith("socket:["):
+                inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
     return inodes
 
 
