@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rdzv.compat.swallowed import suppress
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.integrations import keeper
 from rdzv.integrations.global_batch import Batch, describe
 from rdzv.page.layout import Word
@@ -26,6 +26,10 @@ log = logging.getLogger(__name__)
 RECORD = "rdzv_size.json"
 RECORD_VERSION = 1
 WHY = "its loop on Accelerate saves within an epoch, and would resume at another place in its data"
+
+
+class _Unreadable(Exception):
+    """A checkpoint has a record that cannot be used. The text is for users."""
 
 
 @dataclass(slots=True)
@@ -71,35 +75,42 @@ def save_state(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **nam
 
 
 def load_state(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    """Stands for the function with which `Accelerator.load_state` reads a folder. It may refuse this size."""
-    with suppress(Exception):  # the script must not fail because of an error in our code
-        if _loop.gradient_state is not None and (saved := _saved(Path(args[0], RECORD), is_elastic=is_elastic)):
-            _resume(saved, _loop.batch(), is_elastic=is_elastic)
-    return stock(*args, **named)
+    """Stands for the function with which `Accelerator.load_state` reads a folder. It may refuse this size.
 
-
-def _saved(record: Path, *, is_elastic: bool) -> Batch | None:
-    """Return the batch of a checkpoint. None: it has no record. A record that cannot be read still shows that only one
-    size is right, so it ends a worker whose size may have changed."""
+    A record that cannot be read still shows that only one size is right, so it ends a worker whose size may have
+    changed. The load comes first, because a script may catch the error of a torn checkpoint and take an older one.
+    """
+    problem = ""
     try:
-        return _parse(record.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+        if _loop.gradient_state is not None and (saved := _saved(args[0])) is not None:
+            _resume(saved, _loop.batch(), is_elastic=is_elastic)
+    except _Unreadable as error:
+        problem = str(error)
+    except Exception:  # noqa: BLE001  the script must not fail because of us
+        log_swallowed()
+    loaded = stock(*args, **named)
+    if problem and is_elastic and not keeper.last_note().held:  # with that note, `hold_size` has checked this size
+        keeper.end(
+            f"rdzv: {problem}. A different number of workers would skip or repeat samples. Resume with a fixed "
+            "--nnodes that gives one worker for each random_states_N.pkl in that folder."
+        )
+    return loaded
+
+
+def _saved(folder: str) -> Batch | None:
+    """Return the batch of a checkpoint. None: it has no record. Raises _Unreadable."""
+    record = Path(folder, RECORD)
+    try:
+        stored = json.loads(record.read_bytes())
+        if stored["version"] <= RECORD_VERSION:
+            return Batch.from_json(stored["batch"])
+        why = "it was written by a later release"
+    except (FileNotFoundError, NotADirectoryError):  # most checkpoints have no record
+        log_swallowed()
         return None
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        if is_elastic and not keeper.last_note().held:  # otherwise `hold_size` has checked this size
-            keeper.end(
-                f"rdzv: cannot read the number of workers of this checkpoint from {record} ({type(error).__name__}: "
-                f"{error}). Another number would skip or repeat samples. Restore the file, or resume with a fixed "
-                "--nnodes that gives the former number of workers."
-            )
-        return None
-
-
-def _parse(content: bytes) -> Batch:
-    stored = json.loads(content)
-    if stored["version"] > RECORD_VERSION:
-        raise ValueError("a later release has written it")
-    return Batch.from_json(stored["batch"])
+        why = f"{type(error).__name__}: {error}"
+    raise _Unreadable(f"cannot read the checkpoint's number of workers from {record} ({why})")
 
 
 def _resume(saved: Batch, now: Batch, *, is_elastic: bool) -> None:

@@ -86,7 +86,7 @@ def refuse(size: int, why: str) -> NoReturn:
 
 def _exit(text: str) -> NoReturn:
     _write({Word.REFUSES_SIZE: 1})
-    end(f"{text} {ADVICE}")
+    end(text)
 
 
 def end(text: str) -> NoReturn:
@@ -96,7 +96,7 @@ def end(text: str) -> NoReturn:
         sys.stdout.flush()
         sys.stderr.flush()
     with suppress(OSError):
-        os.write(2, f"\n{WorldSizeError.__name__}: {text}\n".encode(errors="replace"))
+        os.write(2, f"\n{WorldSizeError.__name__}: {text} {ADVICE}\n".encode(errors="replace"))
     os._exit(1)
 
 

@@ -106,9 +106,10 @@ def with_accelerate(_folder, is_elastic, _dies_at, saves_at, **options):
     return torch.zeros(1)
 
 
-def with_saved_states(folder, is_elastic, dies_at, batch=2, saves_epoch=False):
+def with_saved_states(folder, is_elastic, dies_at, batch=2, saves_epoch=False, tries_first=None):
     """A loop on Accelerate that saves each step in one folder, and resumes from it."""
     from accelerate import Accelerator, checkpointing
+    from safetensors import SafetensorError
 
     module, suffix = importlib.import_module("accelerate.accelerator"), "_elastic" * is_elastic
     for verb in ("save", "load"):
@@ -116,6 +117,9 @@ def with_saved_states(folder, is_elastic, dies_at, batch=2, saves_epoch=False):
         setattr(module, name, partial(hook, getattr(checkpointing, name)))
     accelerator, loader = Accelerator(cpu=True), torch.utils.data.DataLoader(range(8), batch_size=batch)
     _, loader = getattr(hooks, f"prepare{suffix}")(Accelerator.prepare, accelerator, torch.nn.Linear(1, 1), loader)
+    if tries_first:
+        with pytest.raises(SafetensorError):
+            accelerator.load_state(str(folder / tries_first))
     if (folder / "last").exists():
         accelerator.load_state(str(folder / "last"))
     for step, _ in enumerate(loader):
@@ -315,6 +319,16 @@ def test_a_record_that_cannot_be_read_ends_only_a_loop_whose_size_may_have_chang
     assert job.run(2) == 1
     assert (str(path) in job.lines, job.pages.world_sizes()) == (True, None)
     assert job.run(1, is_elastic=False) == 0
+
+
+def test_a_requeued_loop_may_pass_over_a_torn_checkpoint_whose_record_is_torn_too(job_of):
+    job = job_of(with_saved_states)
+    assert job.run(1, dies_at=1) == KILLED
+    (job.folder / "torn").mkdir()
+    for path in (job.folder / "last").iterdir():
+        (job.folder / "torn" / path.name).touch()
+    job.requeue()
+    assert job.run(1, tries_first="torn") == 0
 
 
 def test_a_requeued_loop_on_accelerate_keeps_its_size_after_a_save_in_the_last_step_of_an_epoch(job_of):
