@@ -35,6 +35,7 @@ ROUNDING = 1e-3  # the largest difference of a weight that another order of the 
 
 START_BOUND_S = 180.0  # to import torch and Transformers on a busy machine
 NOTICE_BOUND_S = 60.0
+SIGNALS = signal.SIGINT, signal.SIGTERM  # each ends the demo
 
 ON_ONE_MACHINE = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
 COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33", "node-c": "32", "no-faults": "34"}
@@ -383,15 +384,26 @@ def cast_on_stage() -> Iterator[Processes]:
         try:
             yield processes
         finally:
-            for each in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(each, signal.SIG_IGN)  # a second Ctrl-C must not leave processes behind
+            ignore_signals()
             processes.clear()
+
+
+def ignore_signals() -> None:
+    """Let no Ctrl-C interrupt the clean-up, which would leave processes behind."""
+    for each in SIGNALS:
+        signal.signal(each, lambda *_: None)  # with SIG_IGN, Python reports a signal that is pending
+
+
+def interrupt(*_: object) -> None:
+    """Raise KeyboardInterrupt, for the first signal only."""
+    ignore_signals()
+    raise KeyboardInterrupt
 
 
 def main() -> int:
     """Return 0 if all steps succeeded, 1 if one failed, and 130 if interrupted."""
-    for each in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(each, signal.default_int_handler)  # SIGTERM has the same effect as Ctrl-C
+    for each in SIGNALS:
+        signal.signal(each, interrupt)
     try:
         with cast_on_stage() as processes:
             try:

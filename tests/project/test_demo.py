@@ -17,19 +17,26 @@ def marked_with(mark):
     return [process for process in processes if (process.info["environ"] or {}).get("DEMO_OF_TEST") == mark]
 
 
+@pytest.fixture
+def mark(tmp_path):
+    yield str(tmp_path)
+    for process in marked_with(str(tmp_path)):
+        process.kill()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("moment", "signals"),
     [("--node-name=node-b", [signal.SIGTERM]), ("2 nodes", [signal.SIGINT]), ("the nodes train", [signal.SIGINT] * 2)],
     ids=["while the nodes start", "while the workers start", "twice in the training"],
 )
-def test_an_interrupted_demo_ends_all_of_its_processes(tmp_path, moment, signals):
-    command, env = [sys.executable, "examples/demo.py"], {**os.environ, "DEMO_OF_TEST": str(tmp_path)}
+def test_an_interrupted_demo_ends_all_of_its_processes(mark, moment, signals):
+    command, env = [sys.executable, "examples/demo.py"], {**os.environ, "DEMO_OF_TEST": mark}
     with subprocess.Popen(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as demo:
         assert any(moment.encode() in line for line in demo.stdout)
-        assert len(marked_with(str(tmp_path))) > 2
+        assert len(marked_with(mark)) > 2
         for each in signals:
             demo.send_signal(each)
         rest = demo.stdout.read().decode()
     assert (demo.returncode, "Traceback" in rest) == (130, False), rest
-    until(lambda: not marked_with(str(tmp_path)), "all processes have ended")
+    until(lambda: not marked_with(mark), "all processes have ended")
