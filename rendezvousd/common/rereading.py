@@ -20,7 +20,7 @@ LOOK_S = 1.0  # between two looks at a daemon's files
 SLOW_S = 1.0  # from the start of a read until the last value serves in its place
 # SLOW_S for a new connection. It waits for the launcher's token, the launcher's certificates and the daemon's, one
 # after the other, and all three waits must fit in the reconnect grace.
-CONNECT_S = 0.2
+SLOW_AT_CONNECT_S = 0.2
 HANG_S = 5.0  # a read that takes longer is reported
 
 

@@ -96,7 +96,7 @@ def carried_by(inodes: Collection[int]) -> dict[int, int]:
 
 
 def sockets_of(pid: int) -> set[int]:
-    """Return `sockets_in` for a process that may have ended. Blocks."""
+    """Return `sockets_in` for a process, or an empty set after any error, as when it has ended. Blocks."""
     with contextlib.suppress(OSError):
         return sockets_in(Path(f"/proc/{pid}"))
     return set()

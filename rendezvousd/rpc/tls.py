@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd.common.rereading import CONNECT_S, Rereader
+from rendezvousd.common.rereading import SLOW_AT_CONNECT_S, Rereader
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.tls_files import ca_warning, find_problem
 
@@ -29,7 +29,7 @@ class ServerCertificate:
         self._for_grpc, self._for_page = self._read()
         self._unusable: Stamps | None = None  # what the last look found, if it could not be used
         self._warned_of: Stamps | None = None
-        self._rereader = Rereader(self._renew, CONNECT_S)
+        self._rereader = Rereader(self._renew, SLOW_AT_CONNECT_S)
         self._rereader.value()
 
     def credentials(self) -> grpc.ServerCredentials:

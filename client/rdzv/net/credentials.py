@@ -56,9 +56,9 @@ def _latest(paths: tuple[str, ...], read: Callable[[], Any]) -> Any:
     """Return the result of `read`, which reads these files. See `aio_channel`."""
     if _rereaders is None:
         return read()
-    from rendezvousd.common.rereading import CONNECT_S, Rereader  # workers need no asyncio
+    from rendezvousd.common.rereading import SLOW_AT_CONNECT_S, Rereader  # workers need no asyncio
 
-    return _rereaders.setdefault(paths, Rereader(read, CONNECT_S)).value()
+    return _rereaders.setdefault(paths, Rereader(read, SLOW_AT_CONNECT_S)).value()
 
 
 def token(environ: Mapping[str, str] | None = None) -> str:
