@@ -135,6 +135,7 @@ def test_the_time_of_a_phase_is_not_the_time_of_a_step(node: Node, monkeypatch: 
     assert node.progress().step_s == 1.0
 
 
+@pytest.mark.forked
 def test_a_forked_child_reports_for_its_worker(node: Node) -> None:
     node.worker(0)
     reporting.progress(step=1)

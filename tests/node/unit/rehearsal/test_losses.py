@@ -19,7 +19,8 @@ from rdzv.rehearsal.resume.records import Plan
 from rdzv.rehearsal.sketches import Sketch
 from tests.support.e2e.workers import resuming, resuming_habits
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+# A fork of pytest's own process hangs when it collects an earlier case's gRPC object, which joins a missing thread.
+pytestmark = [pytest.mark.forked, pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")]
 
 
 class Recorder(recorder.SaveRecorder):
