@@ -92,7 +92,7 @@ def load_state(is_elastic: bool, stock: Callable[..., Any], /, *args: Any, **nam
     if problem and is_elastic and not keeper.last_note().held:  # with that note, `hold_size` has checked this size
         keeper.end(
             f"rdzv: {problem}. A different number of workers would skip or repeat samples. Resume with a fixed "
-            "--nnodes that gives one worker for each random_states_N.pkl in that folder."
+            "--nnodes and the number of workers that saved this checkpoint."
         )
     return loaded
 

@@ -318,6 +318,7 @@ def test_a_record_that_cannot_be_read_ends_only_a_loop_whose_size_may_have_chang
     job.requeue()
     assert job.run(2) == 1
     assert (str(path) in job.lines, job.pages.world_sizes()) == (True, None)
+    assert "workers that saved this checkpoint" in job.lines  # a reused folder also has files of earlier ranks
     assert job.run(1, is_elastic=False) == 0
 
 
