@@ -10,6 +10,7 @@ import argparse
 import ast
 import json
 import re
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -40,11 +41,17 @@ KEYS_SHOWN = " ".join(re.findall(r"(?<=`)\w+(?=[`=])|(?<=[=,])\w+(?==)|^ +\w+(?=
 
 
 def shows(text, name):
-    return re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", text) is not None
+    word = re.escape(name)  # at the pattern's start, it makes the search many times faster
+    return re.search(rf"{word}(?<![\w-]{word})(?![\w-])", text) is not None
+
+
+@cache
+def _package():
+    return griffe.load("rdzv", search_paths=[ROOT / "client"], allow_inspection=False)
 
 
 def python_api(is_kept):
-    package = griffe.load("rdzv", search_paths=[ROOT / "client"], allow_inspection=False)
+    package = _package()
     callbacks = (f"integrations.{name}.RendezvousCallback" for name in ("lightning", "transformers"))
     for name in (*rdzv.__all__, "torchrun.register", "torchx.ddp", *callbacks):
         if is_kept(MANUAL, name.rpartition(".")[2]):
