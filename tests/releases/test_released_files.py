@@ -29,6 +29,7 @@ from tests.support.slow import slow
 
 WITH_TRAININGS = [version for version in RELEASES if (HERE / version / "trainings").exists()]
 WITH_CHAINS = [version for version in RELEASES if (HERE / version / "bucket.tar.xz").exists()]
+FIRST_AND_LAST_CHAINS = [WITH_CHAINS[0], *map(slow, WITH_CHAINS[1:-1]), WITH_CHAINS[-1]]
 WITH_GAPS = [version for version in RELEASES if (HERE / version / "trainings/loop_gap.json").exists()]
 WITH_CAUSES = RELEASES[RELEASES.index("0.13") :]
 # The files have step 6 of 12. A trainer repeats the step of its rescue.
@@ -88,6 +89,7 @@ def test_folds_of_release_0_10_resume_without_a_check_of_their_files(jobs):
     assert "the script's files are not checked" in requeue_as_released(jobs, "0.10", "folds_apart")
 
 
+@pytest.mark.slow
 def test_those_that_have_shared_a_path_step_aside(jobs):
     unpack_training("0.10", "folds_shared", jobs.directory)
     run = jobs.directory / "folds_shared" / "run"
@@ -159,7 +161,7 @@ def assert_resumes_from_bucket(jobs, version, option):
 
 
 @pytest.mark.xdist_group("requeued")
-@pytest.mark.parametrize("version", WITH_CHAINS)
+@pytest.mark.parametrize("version", FIRST_AND_LAST_CHAINS)
 def test_a_new_host_resumes_a_named_training_in_the_bucket_of_a_release(jobs, version):
     with chains.new_host():
         chains.unpack(version, "bucket")
@@ -169,7 +171,7 @@ def test_a_new_host_resumes_a_named_training_in_the_bucket_of_a_release(jobs, ve
 
 @pytest.mark.system(needs.root() or needs.program("bindfs"))
 @pytest.mark.xdist_group("requeued")
-@pytest.mark.parametrize("version", WITH_CHAINS)
+@pytest.mark.parametrize("version", FIRST_AND_LAST_CHAINS)
 def test_a_requeue_on_a_new_host_finds_its_training_in_the_bucket_of_a_release(jobs, version):
     with chains.new_host(), chains.mounted_bucket() as mount:
         chains.unpack(version, "bucket")

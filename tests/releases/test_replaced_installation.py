@@ -52,7 +52,7 @@ def replace_in_step_4(jobs, env, replace, *options):
     "options",
     [
         "--start-method=zygote",
-        "--rescue",
+        slow("--rescue"),
         slow("--start-method=exec"),
         slow("--progress=optimizer"),
         slow("--rescue --start-method=exec"),

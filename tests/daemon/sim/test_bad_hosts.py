@@ -8,6 +8,7 @@ from rdzv.node.agent import facts
 from rdzv.node.agent import step as agents
 from rdzv.node.agent.failures import bad_host
 from tests.daemon.sim.outage_job import KILL, SEEDS, OutageJob, any_of, away
+from tests.support.slow import mostly_slow
 
 CRASH = "RuntimeError: CUDA error: unspecified launch failure"
 NO_GPU = "RuntimeError: No CUDA GPUs are available"
@@ -249,7 +250,7 @@ def faults_of_a_script(rng):
     return any_of(*anywhere, leak, logger, away(rng.randrange(1, 2000), rng.uniform(1, 200)))
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", mostly_slow(SEEDS))
 def test_no_healthy_cluster_is_worn_down(seed):
     job = cluster("abcdef", (4, 4), restarts=200, steps=2000, step_s=60.0)
     assert job.run(faults_of_a_script(random.Random(seed)))

@@ -15,6 +15,7 @@ from rendezvousd.core.rescue import resumes
 from rendezvousd.core.status.history import Activity
 from tests.daemon.sim.outage_job import KILL, SEEDS, SEGFAULT, STALE, UNFIT, OutageJob, any_of, away, once
 from tests.support.mutations import mutated
+from tests.support.slow import mostly_slow
 
 PLANTED = "KeyError: log"
 
@@ -192,7 +193,7 @@ def random_job(chance, **options):
     return job
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", mostly_slow(SEEDS))
 def test_outages_within_the_timeout_cost_one_restart_each_and_no_step(seed):
     chance = random.Random(seed)
     steps = sorted(chance.sample(range(50, 1000, 50), 3))

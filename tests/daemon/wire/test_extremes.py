@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
@@ -22,6 +23,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2 as store
 from tests.support.daemon import daemon
 from tests.support.etcd import until
+from tests.support.slow import slow
 from tests.support.wire.node import JOIN, WireNode, cast, healthy
 
 ROUNDS = int(os.environ.get("FUZZ", "1"))
@@ -204,13 +206,13 @@ async def close(channel: grpc.aio.Channel, run_id: str) -> None:
     await ask(channel, "rendezvousd.v1.Operator", method, pb.CloseRequest(run_id=run_id))
 
 
-def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
+@pytest.mark.parametrize("of_others", ["worker_group", slow("offer")])
+def test_no_field_of_a_report_harms_another_job(tmp_path: Path, of_others: str) -> None:
+    """The fields of a worker group or of an offer go in such a report. `of_others` is the kind for all other fields."""
     cases = [
-        (path, value, kind)
+        (path, value, path[0].name if path[0].name in ("worker_group", "offer") else of_others)
         for path in paths(pb.NodeReport.DESCRIPTOR)
         for value in VALUES[path[-1].type]
-        for kind in ("worker_group", "offer")
-        if path[0].name not in ("worker_group", "offer") or path[0].name == kind
     ]
     draw = random.Random(1)
     for _ in range(200 * (ROUNDS - 1)):

@@ -15,6 +15,7 @@ import torch
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN
 from tests.support.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess
 from tests.support.e2e.sharded_jobs import DEEPSPEED
+from tests.support.slow import slow
 
 SCRIPT = ("-m", "tests.support.e2e.workers.checkpointing")
 RDZVCTL = Path(sys.executable).with_name("rdzvctl")
@@ -145,6 +146,7 @@ def test_no_round_starts_from_nothing_or_from_a_guess(jobs, out, words):
         assert (node.ends(), "it gets --resume" in node.text()) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_job_resumes_from_its_dated_folder_and_so_does_the_next_one_with_its_command(jobs, out):
     first = start(jobs, out, "a", "1", "--way=dated", "--steps=20", "--dies-at=15", restarts=1)
     assert first.ends() == 0
@@ -154,6 +156,7 @@ def test_a_job_resumes_from_its_dated_folder_and_so_does_the_next_one_with_its_c
     assert re.match(r"job succeeded; it has made no step after .*/step-20.pt of an earlier job", second.lines()[-1])
 
 
+@pytest.mark.slow
 def test_no_overwrite_by_a_script_that_ignores_its_words(jobs, out):
     node = start(jobs, out, "a", "1", "--ignores-resume", "--dies-at=25", restarts=3)
     assert node.ends() == DO_NOT_RUN_AGAIN
@@ -182,7 +185,7 @@ def test_ranks_that_resume_from_different_steps_are_named(jobs, out):
     node.prints("resumed from different steps: from .*disk1/step-20.pt and from .*disk0/step-30.pt")
 
 
-@pytest.mark.parametrize("way", ["safetensors", "dcp", "thread", pytest.param("process", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("way", ["safetensors", slow("dcp"), "thread", slow("process")])
 def test_each_way_to_save_is_seen(jobs, out, way):
     start(jobs, out, "a", "1", f"--way={way}", resumes=False).prints("^round 1: ")
     jobs.until(lambda: jobs.job().checkpoint.step, "a checkpoint is known")

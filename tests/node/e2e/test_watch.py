@@ -199,6 +199,7 @@ os._exit(os.environ["RENDEZVOUSD_ROUND"] == "1")
 """
 
 
+@pytest.mark.slow
 def test_a_restart_that_begins_again_is_named_in_the_last_line(jobs: JobHarness) -> None:
     script = jobs.directory / "train.py"
     script.write_text(FORGETS)

@@ -33,6 +33,15 @@ SLOW_PAGES = [
     "docs/clusters/gpu.md",
     "docs/concepts/elastic-jobs.md",
 ]
+# Each of these trains for several rounds, and tests/rescue/e2e runs the same features.
+SLOW_STORIES = {
+    "a host of a sharded model dies",
+    "a loop is rescued",
+    "a rehearsal fails",
+    "a rehearsal passes",
+    "a trainer is rescued",
+    "the resume differs",
+}
 EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
 # `python3` is for the signatures of the generated reference. test_tutorial.py checks each `diff`.
 LANGUAGES = {"sh", "python", "console", "mermaid", "python3", "diff", *fragments.CHECKS}
@@ -108,7 +117,9 @@ def test_the_commands_of_a_page_run(page: str) -> None:
 
 
 @pytest.mark.torch(False)
-@pytest.mark.parametrize("story", sorted({block.printed_by for block in EXCERPTS}))
+@pytest.mark.parametrize(
+    "story", [slow(it) if it in SLOW_STORIES else it for it in sorted({block.printed_by for block in EXCERPTS})]
+)
 def test_a_console_excerpt_is_printed(jobs: JobHarness, story: str) -> None:
     """A story is played once, however many pages quote it."""
     quotes = [block for block in EXCERPTS if block.printed_by == story]

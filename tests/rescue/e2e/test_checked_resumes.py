@@ -50,6 +50,7 @@ def test_a_difference_that_no_observer_sees_steps_aside(jobs):
     assert "the same as before" not in text
 
 
+@pytest.mark.slow
 def test_the_second_time_ends_the_job_with_92(jobs):
     text = console(jobs, "--rescue", "twice", "unseen", code=92)
     assert "--rescue ends the job: the resume differs" in text

@@ -9,7 +9,7 @@ import pytest
 from tests.support.e2e.common import WARM_ENV
 from tests.support.e2e.harness import RDZVRUN
 from tests.support.paths import ROOT
-from tests.support.slow import SEED, slow
+from tests.support.slow import SEED
 
 PLANTED = str(ROOT / "tests/support/e2e/workers/planted.py")
 LOOP = """
@@ -77,13 +77,8 @@ def test_a_job_whose_set_up_replaces_a_file_of_its_training_steps_aside_without_
     assert b"untrained" not in (jobs.directory / "run/work/best.pt").read_bytes()
 
 
-@pytest.mark.parametrize(
-    ("kind", "seed"),
-    [
-        ("loop", SEED),
-        slow("trainer", SEED),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), [("loop", SEED), ("trainer", SEED)])
 def test_an_error_that_is_planted_after_a_resume_costs_no_restart(jobs, kind, seed):
     line = ("--standalone", "--nproc-per-node=2", "--max-restarts=2", PLANTED, kind, str(seed))
     env = {"PET_PRELOAD": "transformers.trainer"} if kind == "trainer" else {}

@@ -80,6 +80,7 @@ def test_seeded_faults_change_no_loop_with_batches(jobs):
     assert differences(jobs, [plan]) == []
 
 
+@pytest.mark.slow
 def test_a_survivor_writes_the_step_of_a_loop(jobs):
     """Two scripts that resume from their own checkpoints, and a loop with batches and no memory for slots."""
     jobs.daemon()

@@ -39,7 +39,7 @@ from tests.rescue.sim.catalogue.jobs import (
 )
 from tests.rescue.sim.catalogue.storage import FAILS, HANGS, KINDS, LONG_OUTAGE, SHORT_OUTAGE, Fault
 from tests.support.mutations import mutated
-from tests.support.slow import HUNT, SEED, slow
+from tests.support.slow import HUNT, SEED, mostly_slow, slow
 
 # For each history and place. A history has thousands of calls, so only `.ci/run hunt` lets all of them fail.
 STRIDES = [500, slow(1 if HUNT else 200)]
@@ -169,7 +169,7 @@ def test_a_new_run_id_continues_a_job_that_gives_a_last_sign_of_life(kind):
     assert History(requeued, kind).play().resumed[1] > 0
 
 
-@pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize("slots", [1, slow(2)])
 @pytest.mark.parametrize("kind", ["own disks", *PLACES])
 def test_few_slots_survive_each_kind_of_fault(monkeypatch, kind, slots):
     monkeypatch.setattr(pace, "slots_that_fit", lambda *_, **__: slots)
@@ -181,7 +181,7 @@ def test_few_slots_survive_each_kind_of_fault(monkeypatch, kind, slots):
 @pytest.mark.timeout(3 * 3600)
 @pytest.mark.parametrize("every", STRIDES)
 @pytest.mark.parametrize("kind", PLACES)
-@pytest.mark.parametrize("name", HISTORIES)
+@pytest.mark.parametrize("name", mostly_slow(HISTORIES))
 def test_each_call_fails_in_turn(name, kind, every):
     """Neighbouring calls belong to one operation, so each gets one kind of fault."""
     chance = random.Random(f"{SEED} {name}")

@@ -13,6 +13,7 @@ from rdzv.rescue.observer import GraphPart
 from rdzv.rescue.observer.sections import entries_and_table
 from rdzv.state import tensors
 from tests.rescue.unit.observer.twins import SEEDS, Process, survey, watching
+from tests.support.slow import slow
 
 WAYS = {
     "detach": lambda tensor: tensor.detach(),
@@ -186,7 +187,7 @@ def pairs_in_new_memory(script, average):
     return [(whole[:4], script.model[0].bias.data), (whole[1:], whole.new_ones(1)), (average[0].bias.data, whole[2:6])]
 
 
-@pytest.mark.parametrize("in_each_epoch", [False, True], ids=["once", "in each epoch"])
+@pytest.mark.parametrize("in_each_epoch", [False, slow(True)], ids=["once", "in each epoch"])
 @pytest.mark.parametrize("find_pairs", [pairs_of_models, pairs_with_moments, pairs_in_new_memory])
 def test_an_average_that_caches_its_tensors_goes_on_after_resumes(job, caplog, find_pairs, in_each_epoch):
     ends = []
@@ -200,8 +201,8 @@ def test_an_average_that_caches_its_tensors_goes_on_after_resumes(job, caplog, f
             for _, batch in rdzv.batches(script.state, script.loader):
                 script.learn(batch)
                 pairs = pairs or find_pairs(script, average)
-                for slow, fast in pairs:
-                    slow.lerp_(fast, 0.5)
+                for mean, weight in pairs:
+                    mean.lerp_(weight, 0.5)
         ends.append([weight.tolist() for weight in average.parameters()])
 
     job.resume(run, ("backward", 3), later=[("backward", 6), ("backward", 9), ("backward", 14)])

@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 from tests.rescue.unit.observer.twins import SEEDS, Process, survey, watching
+from tests.support.slow import mostly_slow
 
 
 def assert_twins(seed, weights=lambda: ()):
@@ -20,7 +21,7 @@ def assert_twins(seed, weights=lambda: ()):
     assert survey(third.root)[0] == survey(second.root)[0] == survey(first.root)[0]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", mostly_slow(SEEDS))
 def test_a_restored_graph_has_the_same_values_aliases_and_orders(seed):
     assert_twins(seed)
 

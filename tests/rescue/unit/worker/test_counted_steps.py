@@ -29,6 +29,7 @@ from rdzv.rescue.worker.guards import non_finite
 from rdzv.rescue.worker.guards.reductions import Reductions
 from tests.rescue.unit.worker.gaps import STEPS, each_driver, loop, resumed_steps
 from tests.rescue.unit.worker.loop_job import Broken, Notes, Script
+from tests.support.slow import slow
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),
@@ -159,7 +160,7 @@ def test_a_batch_with_a_cycle_has_a_sample():
     assert sample_of([1, root]) == [1]
 
 
-@pytest.mark.parametrize("with_backward", [False, True])
+@pytest.mark.parametrize("with_backward", [slow(False), True])
 def test_nothing_compiles_again_when_the_hooks_go_and_return(job, monkeypatch, with_backward):
     monkeypatch.setattr("torch.nn.modules.module._global_module_registration_hooks", {})  # of other tests
     counts = Notes()

@@ -24,6 +24,7 @@ from rdzv.rescue.worker.process import openers
 from tests.rescue.unit.worker import gaps
 from tests.rescue.unit.worker.gaps import each_driver, lightning, loop, resumed_steps, trainer
 from tests.rescue.unit.worker.loop_job import Notes, Script
+from tests.support.slow import slow
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),
@@ -402,7 +403,7 @@ def test_a_split_of_any_kind_steps_aside_also_without_a_record_of_the_step(job):
     assert "step 5 on rank 0 has another batch" in job.steps_aside(run, Script())
 
 
-@pytest.mark.parametrize("train", [trainer, lightning])
+@pytest.mark.parametrize("train", [trainer, slow(lightning)])
 @pytest.mark.parametrize(
     ("first", "second", "is_same"),
     [(7, 8, False), (7, 7, True), ("/tmp/job-1/a.png", "/tmp/job-2/a.png", True), ("/tmp/a.png", "/tmp/b.png", False)],
@@ -590,13 +591,13 @@ class Expression(IterableDataset):
 
 
 @pytest.mark.parametrize("data", [Counting, Expression])
-@pytest.mark.parametrize("breaks", [(18,), (26,), (6, 17)])
+@pytest.mark.parametrize("breaks", [(18,), slow((26,)), (6, 17)])
 def test_a_stateful_loader_over_an_iterator_leaves_no_sample_out(job, monkeypatch, caplog, data, breaks):
     ends_right(job, monkeypatch, stateful(data), *breaks)
     assert len(resumed_steps(caplog)) == len(breaks)
 
 
-@pytest.mark.parametrize("breaks_at", [4, 14, 16])
+@pytest.mark.parametrize("breaks_at", [slow(4), 14, slow(16)])
 @pytest.mark.parametrize("wrap", [lambda loader: islice(loader, 6), lambda loader: (batch for batch in loader)])
 def test_a_wrapped_stateful_loader_with_persistent_workers(job, monkeypatch, wrap, breaks_at):
     run = stateful(lambda: Script().samples, wrap, shuffle=True, num_workers=1, persistent_workers=True)

@@ -11,6 +11,7 @@ import pytest
 from rdzv.rescue.worker import launcher_link
 from tests.rescue.unit.worker.gaps import each_driver, loop, resumed_steps
 from tests.rescue.unit.worker.loop_job import Script
+from tests.support.slow import slow
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),
@@ -83,7 +84,7 @@ def saver(request):
 
 
 @each_driver
-@pytest.mark.parametrize("place", ["beginning", "middle"])
+@pytest.mark.parametrize("place", [slow("beginning"), "middle"])
 def test_a_write_that_was_under_way_at_the_saved_step_is_not_lost(job, train, saver, place):
     save = saver((3, 9), stuck=9, place=place)
     job.fail(lambda script: train(script, save), Script(("begin", 18)))

@@ -10,6 +10,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import rdzv
 from rdzv.api import worker
 from tests.rescue.unit.worker.gaps import Model, resumed_steps, rows
+from tests.support.slow import slow
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),
@@ -64,7 +65,7 @@ def loop(script, loader):
             script.learn(batch["rows"] * random.random())
 
 
-@pytest.mark.parametrize("train", [loop, lightning])
+@pytest.mark.parametrize("train", [loop, slow(lightning)])
 @pytest.mark.parametrize(
     ("stream", "options"),
     [

@@ -6,7 +6,7 @@ from rdzv.rescue.worker import launcher_link
 from tests.rescue.unit.worker.loop_job import Script
 from tests.rescue.unit.worker.pipelines import STEPS, PassingLoader, Pipeline, ThreadLoader, Wrapper
 from tests.rescue.unit.worker.scripts import lines
-from tests.support.slow import HUNT, SEED
+from tests.support.slow import HUNT, SEED, mostly_slow
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital")
 
@@ -51,6 +51,6 @@ def test_a_known_pipeline_trains_the_same_rows(compare, name):
 SEEDS = range(SEED, SEED + min(HUNT, 1000)) if HUNT else range(SEED, SEED + 120, 10)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", mostly_slow(SEEDS))
 def test_a_generated_pipeline_trains_the_same_rows(compare, seed):
     compare(Pipeline.of(seed))
