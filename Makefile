@@ -66,7 +66,7 @@ endif
 test-slow:  ## run the slow cases, in hours; needs root. PART chooses a part, and CONTINUE=1 leaves out what has passed
 	.ci/run slow
 
-ci:  ## run the stages of CI, in about 80 minutes on two cores; needs root and micromamba
+ci:  ## run the stages of CI, in about 65 minutes on two cores; needs root and micromamba
 	.ci/run
 
 lint: $(VENV)/.installed  ## check format, style, types and import contracts

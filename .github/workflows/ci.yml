@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [proto, pythons, checks, test, core, parts, frameworks, system, lives, dependencies]
+        stage: [proto, pythons, checks, installs, core, parts, frameworks, system, lives]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}
@@ -31,7 +31,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rescue, releases, node, inprocess, api, daemon, project, chaos, lives, packages]
+        part: [rescue, releases, node, inprocess, api, daemon, project, chaos, lives, packages, pythons]
     uses: ./.github/workflows/stage.yml
     with:
       stage: slow
