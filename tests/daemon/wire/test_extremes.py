@@ -208,7 +208,7 @@ async def close(channel: grpc.aio.Channel, run_id: str) -> None:
 
 @pytest.mark.parametrize("of_others", ["worker_group", slow("offer")])
 def test_no_field_of_a_report_harms_another_job(tmp_path: Path, of_others: str) -> None:
-    """The fields of a worker group or of an offer go in such a report. `of_others` is the kind for all other fields."""
+    """A report has a worker group or an offer. `of_others` chooses one when the field belongs to neither."""
     cases = [
         (path, value, path[0].name if path[0].name in ("worker_group", "offer") else of_others)
         for path in paths(pb.NodeReport.DESCRIPTOR)

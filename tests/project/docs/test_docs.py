@@ -37,7 +37,6 @@ SLOW_PAGES = [
 SLOW_STORIES = {
     "a host of a sharded model dies",
     "a loop is rescued",
-    "a rehearsal fails",
     "a rehearsal passes",
     "a trainer is rescued",
     "the resume differs",

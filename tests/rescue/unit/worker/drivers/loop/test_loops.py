@@ -527,7 +527,7 @@ WITH_COPIES = (cycle, lambda it: iter(list(it)))  # their first pass differs fro
         *(slow(steps, begin) for steps in (3, BATCHES) for begin in WITH_COPIES),
     ],
 )
-@pytest.mark.parametrize("has_epochs", [slow(False), True])
+@pytest.mark.parametrize("has_epochs", [False, True])
 def test_an_iterator_in_the_body_goes_on_where_it_was(job, caplog, begin, steps, has_epochs):
     def run(script):
         loader = DataLoader(script.samples, 2, shuffle=True)
@@ -642,7 +642,7 @@ def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
     assert phases == [2, 6, 12, 18]
 
 
-@pytest.mark.parametrize("breaks", [slow(False), True])
+@pytest.mark.parametrize("breaks", [False, True])
 @pytest.mark.parametrize("breaks_at", [("saved", 4), ("saved", 8), ("backward", 10)])
 def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch(job, breaks, breaks_at):
     def run(script):
